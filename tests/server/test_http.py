@@ -10,6 +10,7 @@ import subprocess
 import threading
 import time
 from contextlib import suppress
+from http.client import HTTPResponse
 
 import pytest
 import uvicorn
@@ -166,14 +167,14 @@ def raw(server, data, read=True):
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
         sock.sendall(data)
-        if not read:
-            return b""
-        pieces = []
-        while piece := sock.recv(65536):
-            pieces.append(piece)
-            if b"\r\n\r\n" in b"".join(pieces):
-                break
-        return b"".join(pieces)
+        return whole_answer(sock) if read else b""
+
+
+def whole_answer(sock):
+    """Its first line and its body, which may come long after the headers."""
+    with HTTPResponse(sock) as answer:
+        answer.begin()
+        return b"HTTP/1.1 %d %b\r\n\r\n%b" % (answer.status, answer.reason.encode(), answer.read())
 
 
 def put_head(key, *headers):
@@ -211,7 +212,7 @@ def test_letters_of_any_alphabet_may_stand_in_an_address_as_curl_sends_them(serv
             "GET /v1/keys?prefix=größ HTTP/1.1\r\nHost: localhost\r\n\r\n".encode(),
         ):
             sock.sendall(request)
-            answer = sock.recv(65536)
+            answer = whole_answer(sock)
     assert json.loads(answer.partition(b"\r\n\r\n")[2])["keys"][0]["value"] == "größer"
     assert ask(server, "GET", "/v1/keys/gr%C3%B6%C3%9Fe").body == value
 
@@ -258,9 +259,9 @@ def test_a_long_body_before_the_next_head_does_not_count_for_it(server, monkeypa
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
         sock.sendall(ahead)
-        assert sock.recv(65536).startswith(b"HTTP/1.1 204 ")
+        assert whole_answer(sock).startswith(b"HTTP/1.1 204 ")
         sock.sendall(b"ng HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        assert sock.recv(65536).startswith(b"HTTP/1.1 200 ")
+        assert whole_answer(sock).startswith(b"HTTP/1.1 200 ")
 
 
 def test_a_client_that_would_rather_speak_another_protocol_loses_nothing(server):
@@ -305,7 +306,7 @@ def test_a_web_server_that_drops_a_body_stores_no_empty_value(server, length):
         try:
             with socket.create_connection(listening.getsockname(), timeout=PATIENCE) as sock:
                 sock.sendall(put_head("dropped", "Connection: Upgrade", "Upgrade: h2c", length))
-                assert sock.recv(65536).startswith(b"HTTP/1.1 400 ")
+                assert whole_answer(sock).startswith(b"HTTP/1.1 400 ")
         finally:
             web.should_exit = True
             thread.join()
@@ -656,7 +657,7 @@ def test_who_says_nothing_more_is_cut_off_whatever_came_last(server, monkeypatch
         sock.sendall(
             f"{request_line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n".encode()
         )
-        assert answer in sock.recv(65536)
+        assert answer in whole_answer(sock)
         with suppress(ConnectionError):  # on a slow machine it was cut off before
             sock.sendall(late)
             while sock.recv(65536):
