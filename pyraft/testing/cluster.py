@@ -647,7 +647,8 @@ class SimCluster:
                 self.scheduler.unhold(("freeze", server.id))
                 self.scheduler.kill(server.group)
             self.scheduler.kill(self.scheduler.world)
-        gc.collect()
+        if gc.isenabled():  # who turned it off knows a better moment: when this cluster is garbage, too
+            gc.collect()
 
     def __enter__(self) -> SimCluster:
         return self

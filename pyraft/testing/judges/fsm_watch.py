@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from ...log import Log, LogType, decode_log
+from ...log import Log, LogType, decode_log, timestamp_field
 from ...snapshots.base import SnapshotMeta
 from ..campaign.describe import describe, short
 
@@ -19,10 +19,19 @@ if TYPE_CHECKING:
 _RESULTS = 4096  # answers of an FSM that are kept for the futures that bring them
 
 
-@lru_cache(maxsize=4096)
-def _instant_in(encoded: bytes) -> int:
-    """When the entry was appended, as every other server reads it."""
-    return decode_log(encoded).appended_at
+@lru_cache(maxsize=256)
+def _field_of(instant: int) -> bytes:
+    """What the entries of a batch end with; nothing if others would read another instant in that."""
+    field = timestamp_field(instant)
+    return field if Log(appended_at=None, encoded=field).appended_at == instant else b""
+
+
+def _has_instant_of_its_bytes(log: Log) -> bool:
+    """Whether every other server reads the same ``appended_at`` in it."""
+    field = _field_of(log.appended_at)
+    if field and log.encoded.endswith(log.data + field):
+        return True
+    return log.appended_at == decode_log(log.encoded).appended_at
 
 
 class FsmWatch:
@@ -62,7 +71,7 @@ class FsmWatch:
             self._broken("I5", f"{server.id} applied entry {index}, which nobody has committed")
         elif expected.encoded != log.encoded:
             self._broken("I5", f"{server.id} applied {log!r} where {expected!r} is committed")
-        elif log._appended_at is not None and log.appended_at != _instant_in(log.encoded):
+        elif log._appended_at is not None and not _has_instant_of_its_bytes(log):
             self._broken("I5", f"{server.id} applied entry {index} with another appended_at than others will")
         self._compare_answer(server.id, log, describe(result))
         self._judge.scout.applying(seen.commit, index)

@@ -82,6 +82,7 @@ from ...messages import (
 )
 from ...raft import Raft
 from ...snapshots.base import SnapshotMeta
+from ..world.line_preemption import unseen
 from ..world.sim_disk import StoredSnapshot, Transaction
 from .disk_watch import DiskWatch
 from .ends import Ends
@@ -120,6 +121,7 @@ def _undisturbed(method: Callable[[Judge, T, *Args], None]) -> Callable[[Judge, 
     Not for a server that has another log: the promises are about the cluster's.
     """
     about_all = method.__name__ in ("renewed", "disk_wiped", "answered")
+    untraced = unseen(method)
 
     @wraps(method)
     def call(judge: Judge, whom: T, /, *args: *Args) -> None:
@@ -132,7 +134,7 @@ def _undisturbed(method: Callable[[Judge, T, *Args], None]) -> Callable[[Judge, 
             if scheduler.lines is None:
                 method(judge, whom, *args)
             else:
-                scheduler.lines.unseen(method)(judge, whom, *args)
+                untraced(judge, whom, *args)
         finally:
             scheduler.undisturbed = before
 

@@ -176,7 +176,7 @@ class Timekeeper:
         for server in self._cluster.servers.values():
             tasks = self._cluster.scheduler.tasks(server.group)
             # Without these it does not hear from others, or cannot act on it.
-            needed = [task for task in tasks if _is_in_touch(task.name)]
+            needed = [task for task in tasks if task.was_ever_held and _is_in_touch(task.name)]
             excused = min(self._held_meanwhile(server, needed), passed)
             is_excused = self._is_held(tasks, needed) or self._is_passed_over(server, tasks)
             if is_excused or self._was_excused.get(server.id) or passed > gap:

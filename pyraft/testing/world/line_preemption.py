@@ -41,11 +41,12 @@ _CACHED = tuple(
     if hasattr(made, "cache_info") and hasattr(made.__wrapped__, "__code__")  # compiled code has none
 )
 
+IS_TRACED = sys.version_info < (3, 12)
+"""Whether code that is not pyraft's is slowed down, too."""
+
 _DELAYS = 0.03
 """How often the thread does not just stand aside for a step, but until others have got on."""
 _DELAY = 0.0005  # virtual seconds, mean: five hundred steps of others
-
-_DRAWN_AHEAD = 1000  # lines
 
 _QUIET = (logging.LoggerAdapter.log.__code__, logging.Logger._log.__code__, *_CACHED)
 """Handlers make their texts under locks that the scheduler does not know, and whether they make
@@ -58,6 +59,24 @@ def is_production(filename: str) -> bool:
     return filename.startswith(_HOME) and not filename.startswith(_NOT_SIMULATED)
 
 
+def unseen(call: Callable[P, T]) -> Callable[P, T]:
+    """``call``, which runs no line at which anybody is interrupted: where that is cheaper, nobody looks."""
+    if not IS_TRACED:
+        return call
+
+    def untraced(*args: P.args, **kwargs: P.kwargs) -> T:
+        before = sys.gettrace()  # none inside another such call; the driver's is a debugger's
+        if before is None:
+            return call(*args, **kwargs)
+        sys.settrace(None)
+        try:
+            return call(*args, **kwargs)
+        finally:
+            sys.settrace(before)
+
+    return untraced
+
+
 class LinePreemption(ABC):
     """Lets the scheduler switch with a probability at every line of production code."""
 
@@ -65,8 +84,6 @@ class LinePreemption(ABC):
         self._scheduler = scheduler
         self._probability = probability
         self._random = scheduler.random("lines")
-        self._calm = 0  # lines that go by before the next draw, or before the one that was drawn
-        self._is_drawn = False
         self._quiet: dict[int, FrameType] = {}  # by thread: the call that must not be interrupted
 
     @abstractmethod
@@ -77,10 +94,6 @@ class LinePreemption(ABC):
     def end(self) -> None:
         """Undo ``begin``."""
 
-    def unseen(self, call: Callable[P, T]) -> Callable[P, T]:
-        """``call``, which runs no line at which anybody is interrupted: where that is cheaper, nobody looks."""
-        return call
-
     def at_line(self) -> None:
         """The current thread is about to run a line of production code: perhaps switch.
 
@@ -90,27 +103,12 @@ class LinePreemption(ABC):
         scheduler = self._scheduler
         if scheduler.undisturbed or (self._quiet and self._is_quiet(sys._getframe())):
             return
-        if self._calm:
-            self._calm -= 1
-        elif self._is_chosen() and scheduler.current.ident == get_ident():
+        if self._random.random() < self._probability:
             self._stand_aside()
 
-    def _is_chosen(self) -> bool:
-        """Whether to switch at this line; draws for those behind it as well, since most just go by."""
-        if self._is_drawn:
-            self._is_drawn = False
-            return True
-        draw, probability = self._random.random, self._probability
-        for calm in range(_DRAWN_AHEAD):
-            if draw() < probability:
-                self._is_drawn = calm > 0
-                break
-        else:
-            calm = _DRAWN_AHEAD
-        self._calm = max(calm - 1, 0)  # this line is one of them
-        return calm == 0
-
     def _stand_aside(self) -> None:
+        if self._scheduler.current.ident != get_ident():
+            return
         closing = sys.exception()
         try:
             if self._random.random() < _DELAYS:
@@ -157,30 +155,18 @@ class _TracedLines(LinePreemption):
         sys.settrace(None)
         self._quiet.pop(get_ident(), None)
 
-    def unseen(self, call: Callable[P, T]) -> Callable[P, T]:
-        def untraced(*args: P.args, **kwargs: P.kwargs) -> T:
-            before = sys.gettrace()  # none inside another such call; the driver's is a debugger's
-            if before is None:
-                return call(*args, **kwargs)
-            sys.settrace(None)
-            try:
-                return call(*args, **kwargs)
-            finally:
-                sys.settrace(before)
-
-        return untraced
-
     def _tracer(self) -> Callable[[FrameType, str, Any], Any]:
         """What Python calls for every call: functions, not methods, for it is ten times for each step."""
         scheduler, quiet = self._scheduler, self._quiet
+        draw, probability = self._random.random, self._probability
         known: dict[int, Any] = {}  # by identity: copies of a function are equal
 
         def on_event(frame: FrameType, event: str, argument: Any) -> Any:
             if event == "line":
-                if self._calm and not quiet and not scheduler.undisturbed:
-                    self._calm -= 1  # as at_line does
-                else:
+                if quiet:
                     self.at_line()
+                elif not scheduler.undisturbed and draw() < probability:  # as at_line does
+                    self._stand_aside()
             return on_event
 
         def on_call(frame: FrameType, event: str, argument: Any) -> Any:

@@ -9,10 +9,11 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Iterable
 from random import Random
+from sys import gettrace, settrace
 from threading import get_ident
 from typing import Any
 
-from .line_preemption import line_preemption
+from .line_preemption import IS_TRACED, line_preemption
 from .misuse import bound_early, set_up_guards, take_down_guards
 from .sim_policies import Policy, RandomPolicy
 from .tasks import _MASK, DriverTurn, Group, Killed, SimTask, SimulationError, _raise_in_thread
@@ -78,9 +79,7 @@ class Scheduler:
         self._driver = SimTask(self, 0, "driver", self.world, lambda: None, False)
         self._driver.ident = get_ident()
         self.current: SimTask = self._driver
-        if self.lines is not None:
-            for name in ("switch", "park"):
-                setattr(self, name, self.lines.unseen(getattr(self, name)))
+        self._is_traced = self.lines is not None and IS_TRACED
 
     # -- for whoever builds on it --------------------------------------------------------------
 
@@ -242,6 +241,13 @@ class Scheduler:
         Raises:
             Killed: its server has crashed.
         """
+        if self._is_traced and (tracer := gettrace()) is not None:
+            # As unseen() does.  A method that one instance replaces is looked up slowly for all others, too.
+            settrace(None)
+            try:
+                return self.switch()
+            finally:
+                settrace(tracer)
         me = self.current
         if me is self._driver:
             # While all else stands still, a store may be used by other real threads as well.
@@ -275,6 +281,12 @@ class Scheduler:
 
         The death of ``group``, if it is given, wakes as well.
         """
+        if self._is_traced and (tracer := gettrace()) is not None:
+            settrace(None)
+            try:
+                return self.park(until, group)
+            finally:
+                settrace(tracer)
         me = self.current
         if get_ident() != me.ident:
             self._turn_away()
@@ -408,13 +420,12 @@ class Scheduler:
         """Whose turn it is; lets time pass until somebody can run."""
         if self._watches:
             self._look()
+        timers, runnable = self._timers, self._runnable
         while True:
-            timers = self._timers
             if timers and timers[0][0] <= self.time:
                 self._fire_due()
             if self._driver_ready:
                 return self._driver
-            runnable = self._runnable
             if runnable:
                 chosen = self.policy.choose(runnable, None) if len(runnable) > 1 else runnable[0]
                 self.digest = ((self.digest ^ chosen.number) * 0x100000001B3) & _MASK
@@ -425,7 +436,7 @@ class Scheduler:
                 )
                 return self._driver
             self.time = timers[0][0]
-            self.mix(hash(self.time))
+            self.digest = ((self.digest ^ hash(self.time)) * 0x100000001B3) & _MASK
 
     def _look(self) -> None:
         """Wake the tasks for whose sake ``wait_until`` waits for something that is true now."""

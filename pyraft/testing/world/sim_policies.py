@@ -88,6 +88,8 @@ class PriorityPolicy(Policy):
         self._priorities: dict[int, float] = {}
         self._lowest = 0.0
         self._until_change = change_every
+        self._among: list[SimTask] = []  # at the latest choice
+        self._chosen: SimTask | None = None  # of those; None once a priority has dropped
 
     @property
     def parameters(self) -> dict[str, Any]:
@@ -100,6 +102,9 @@ class PriorityPolicy(Policy):
             if current is not None:
                 self._lowest -= 1.0
                 self._priorities[current.number] = self._lowest
+                self._chosen = None
+        if self._chosen is not None and runnable == self._among:
+            return self._chosen
         priorities, chosen, highest = self._priorities, runnable[0], -inf
         for task in runnable:  # at every step, so without a call for each
             try:
@@ -109,6 +114,7 @@ class PriorityPolicy(Policy):
                 priorities[task.number] = priority
             if priority > highest:
                 chosen, highest = task, priority
+        self._chosen, self._among = chosen, [*runnable]
         return chosen
 
     def __repr__(self) -> str:

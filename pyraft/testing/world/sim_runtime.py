@@ -90,7 +90,10 @@ class SimRuntime(Runtime):
     def now(self) -> float:
         self.scheduler.switch()  # before: what is read is what the thread acts on, perhaps later
         local = self.clock.read()
-        self._be_held()
+        if self.clock.held_after_read is None:
+            self.scheduler.switch()
+        else:
+            self._be_held()
         return local
 
     def through_sleep(self) -> float:

@@ -170,6 +170,7 @@ class SimTask(Task):
         self.slot = -1  # its place among the runnable tasks, or -1
         self.holds = 0  # how many rules keep it from running
         self.held_until = 0.0  # the end of what holds it up, in virtual time, where that is known before
+        self.was_ever_held = False
         self._held_by = 0  # rules, and what is slow
         self._held_since = 0.0
         self._held_before = 0.0  # virtual seconds, before that
@@ -192,6 +193,7 @@ class SimTask(Task):
         if not self._held_by:
             self._held_since = now
         self._held_by += 1
+        self.was_ever_held = True
 
     def let_go(self, now: float) -> None:
         """One of those does so no more."""
