@@ -25,6 +25,9 @@ def count(state, times):
         seen = state["count"]
         state["count"] = seen + 1
 
+def one_line(begun):
+    begun.append(None)
+
 def count_in_logs(log, state, times):
     log.log(logging.WARNING, "%s", Counting(state, times))
 
@@ -89,12 +92,13 @@ def test_an_unsynchronised_counter_loses_updates_only_between_lines():
 @pytest.mark.parametrize("probability", [0.0005, 0.3, 1.0])
 def test_lines_are_chosen_as_by_one_draw_for_each(probability, monkeypatch):
     scheduler = Scheduler(3, preempt_lines=probability)
-    chosen = []
-    monkeypatch.setattr(scheduler.lines, "_stand_aside", lambda: chosen.append(line))
+    begun, chosen = [], []
+    monkeypatch.setattr(scheduler.lines, "_stand_aside", lambda: chosen.append(len(begun)))
     draws = scheduler.random("lines")
+    one_line = production_code("one_line")
 
-    for line in range(8000):  # noqa: B007  (what is patched in above reads it)
-        scheduler.lines.at_line()
+    scheduler.spawn("lines", lambda: [one_line(begun) for _ in range(8000)])
+    scheduler.sleep(1.0)
 
     assert chosen == [line for line in range(8000) if draws.random() < probability]
     assert chosen
@@ -138,6 +142,18 @@ def test_what_logging_does_is_not_interrupted_and_does_not_change_the_schedule(a
 
     assert len(handler.texts) == 15
     assert digests(logging.CRITICAL) == with_texts
+
+
+def test_lines_count_again_when_logging_has_raised():
+    count, logger = production_code(), logging.Logger("raises")
+    logger.addFilter(lambda record: 1 / 0)
+
+    def work():
+        with pytest.raises(ZeroDivisionError):
+            logging.LoggerAdapter(logger, {}).warning("anything")
+        count({"count": 0}, 20)
+
+    assert run(1, work, 0.5) == run(1, lambda: count({"count": 0}, 20), 0.5)
 
 
 def test_nothing_is_left_when_the_last_task_has_ended():
@@ -197,7 +213,7 @@ def cached_functions():
 
 @replaces_a_part
 def test_no_cached_function_is_interrupted_for_it_runs_once_in_a_process():
-    quiet = {code.co_qualname for code in line_preemption._QUIET}
+    quiet = {code.co_qualname for code in line_preemption._QUIET.values()}
 
     assert quiet >= {made.__wrapped__.__code__.co_qualname for made in cached_functions()}
 

@@ -10,7 +10,7 @@ from ...errors import RaftError
 from ...fsm import refuse_coroutines
 from ...raft import Raft, bootstrap_cluster
 from ..world.sim_network import SimTransport
-from ..world.sim_runtime import SimRuntime
+from ..world.sim_runtime import SimRuntime, UnseenRuntime
 from ..world.sim_snapshots import SimSnapshotStore
 from ..world.sim_store import SimStore
 from ..world.tasks import Group
@@ -34,7 +34,8 @@ def bootstrap(cluster: SimCluster, server: SimServer) -> None:
 
 def boot(cluster: SimCluster, server: SimServer, group: Group) -> None:
     """Open the server, on a thread of its own process."""
-    runtime = SimRuntime(cluster.scheduler, group, server.clock)
+    kind = SimRuntime if cluster.scheduler.lines is None else UnseenRuntime
+    runtime = kind(cluster.scheduler, group, server.clock)
     runtime.room = server.disk.room
     runtime.limits = cluster.limits
     fsm = cluster.make_fsm()

@@ -48,7 +48,9 @@ _DELAYS = 0.03
 """How often the thread does not just stand aside for a step, but until others have got on."""
 _DELAY = 0.0005  # virtual seconds, mean: five hundred steps of others
 
-_QUIET = (logging.LoggerAdapter.log.__code__, logging.Logger._log.__code__, *_CACHED)
+_QUIET = {
+    id(code): code for code in (logging.LoggerAdapter.log.__code__, logging.Logger._log.__code__, *_CACHED)
+}
 """Handlers make their texts under locks that the scheduler does not know, and whether they make
 any depends on the level that is set, which must not change the schedule.  Nor must what this process
 did before: whether a cached function runs at all depends on that."""
@@ -94,18 +96,6 @@ class LinePreemption(ABC):
     def end(self) -> None:
         """Undo ``begin``."""
 
-    def at_line(self) -> None:
-        """The current thread is about to run a line of production code: perhaps switch.
-
-        Raises:
-            Killed: the task's server has crashed.
-        """
-        scheduler = self._scheduler
-        if scheduler.undisturbed or (self._quiet and self._is_quiet(sys._getframe())):
-            return
-        if self._random.random() < self._probability:
-            self._stand_aside()
-
     def _stand_aside(self) -> None:
         if self._scheduler.current.ident != get_ident():
             return
@@ -114,30 +104,13 @@ class LinePreemption(ABC):
             if self._random.random() < _DELAYS:
                 self._scheduler.sleep(self._random.expovariate(1.0) * _DELAY)
             else:
-                self._scheduler.switch()
+                self._scheduler.switch(may_be_traced=False)  # what a tracer calls never is
         except BaseException:
             if self._scheduler.current.killed and isinstance(closing, GeneratorExit):
                 # Python closes a generator that a killed task left behind, and would print any other
                 # exception.  Whoever closes one himself is killed at his next step.
                 raise closing from None
             raise
-
-    def hush(self, frame: FrameType) -> None:
-        """Do not interrupt the current thread before the call ``frame`` has ended."""
-        if not self._is_quiet(frame):
-            self._quiet[get_ident()] = frame
-
-    def _is_quiet(self, frame: FrameType) -> bool:
-        quiet = self._quiet.get(get_ident())
-        if quiet is None:
-            return False
-        above: FrameType | None = frame
-        while above is not None:
-            if above is quiet:
-                return True
-            above = above.f_back
-        del self._quiet[get_ident()]
-        return False
 
 
 class _TracedLines(LinePreemption):
@@ -162,12 +135,16 @@ class _TracedLines(LinePreemption):
         known: dict[int, Any] = {}  # by identity: copies of a function are equal
 
         def on_event(frame: FrameType, event: str, argument: Any) -> Any:
-            if event == "line":
-                if quiet:
-                    self.at_line()
-                elif not scheduler.undisturbed and draw() < probability:  # as at_line does
-                    self._stand_aside()
+            if event != "line" or scheduler.undisturbed or (quiet and get_ident() in quiet):
+                return on_event
+            if draw() < probability:
+                self._stand_aside()
             return on_event
+
+        def on_quiet(frame: FrameType, event: str, argument: Any) -> Any:
+            if event == "return":  # also by an exception
+                del quiet[get_ident()]
+            return on_quiet
 
         def on_call(frame: FrameType, event: str, argument: Any) -> Any:
             tracer = known.get(id(frame.f_code), known)
@@ -175,13 +152,12 @@ class _TracedLines(LinePreemption):
 
         def on_unknown(frame: FrameType) -> Any:
             code = frame.f_code
-            tracer = on_event if is_production(code.co_filename) else None
-            if code in _QUIET:
-                self.hush(frame)  # each time
-            else:
-                self._codes.append(code)
-                known[id(code)] = tracer
-            return tracer
+            if id(code) in _QUIET:
+                frame.f_trace_lines = False
+                return on_quiet if quiet.setdefault(get_ident(), frame) is frame else None
+            self._codes.append(code)
+            known[id(code)] = on_event if is_production(code.co_filename) else None
+            return known[id(code)]
 
         return on_call
 
@@ -199,6 +175,35 @@ if sys.version_info >= (3, 12):
             _monitor.detach()
             self._quiet.pop(get_ident(), None)
 
+        def at_line(self) -> None:
+            """The current thread is about to run a line of production code: perhaps switch.
+
+            Raises:
+                Killed: the task's server has crashed.
+            """
+            scheduler = self._scheduler
+            if scheduler.undisturbed or (self._quiet and self._is_quiet(sys._getframe())):
+                return
+            if self._random.random() < self._probability:
+                self._stand_aside()
+
+        def hush(self, frame: FrameType) -> None:
+            """Do not interrupt the current thread before the call ``frame`` has ended."""
+            if not self._is_quiet(frame):
+                self._quiet[get_ident()] = frame
+
+        def _is_quiet(self, frame: FrameType) -> bool:
+            quiet = self._quiet.get(get_ident())
+            if quiet is None:
+                return False
+            above: FrameType | None = frame
+            while above is not None:
+                if above is quiet:
+                    return True
+                above = above.f_back
+            del self._quiet[get_ident()]
+            return False
+
     class _Monitor:
         """This process's one subscription, kept while any thread is to be interrupted."""
 
@@ -206,11 +211,11 @@ if sys.version_info >= (3, 12):
 
         def __init__(self) -> None:
             self._lock = Lock()
-            self._by_thread: dict[int, LinePreemption] = {}
+            self._by_thread: dict[int, _MonitoredLines] = {}
             self._codes: dict[int, CodeType] = {}  # by identity: copies of a function are equal
             self._tool = -1
 
-        def attach(self, preemption: LinePreemption) -> None:
+        def attach(self, preemption: _MonitoredLines) -> None:
             """Report the calling thread's lines to ``preemption``.
 
             Raises:
@@ -254,7 +259,7 @@ if sys.version_info >= (3, 12):
             monitoring.free_tool_id(self._tool)
 
         def _on_start(self, code: CodeType, offset: int) -> Any:
-            if code in _QUIET:
+            if id(code) in _QUIET:
                 preemption = self._by_thread.get(get_ident())
                 if preemption is not None:
                     preemption.hush(sys._getframe(1))

@@ -235,17 +235,17 @@ class Scheduler:
 
     # -- switching -------------------------------------------------------------------------------
 
-    def switch(self) -> None:
+    def switch(self, may_be_traced: bool = True) -> None:
         """A point where the current task may be switched out.  On the driver: nothing.
 
         Raises:
             Killed: its server has crashed.
         """
-        if self._is_traced and (tracer := gettrace()) is not None:
+        if self._is_traced and may_be_traced and (tracer := gettrace()) is not None:
             # As unseen() does.  A method that one instance replaces is looked up slowly for all others, too.
             settrace(None)
             try:
-                return self.switch()
+                return self.switch(False)
             finally:
                 settrace(tracer)
         me = self.current
@@ -295,8 +295,9 @@ class Scheduler:
         if me is not self._driver:
             self.steps += 1
             self.time += _STEP
-            if me.group.watch is not None:
-                me.group.watch()
+            watch = me.group.watch
+            if watch is not None:
+                watch()
             self._remove_runnable(me)
         me.waits_in = group
         me.serial += 1

@@ -223,7 +223,7 @@ class SimNetwork:
 
     def decoded(self, decode: Callable[[bytes], T], payload: bytes) -> T:
         """What ``decode`` makes of ``payload``: most messages are heartbeats and answers, and come often."""
-        if self.scheduler.lines is not None:
+        if self.scheduler.lines is not None and not self.scheduler.undisturbed:
             return decode(payload)  # whether that runs must not depend on what came before
         known: T | None = self._decoded.get((decode, payload))
         if known is None:

@@ -23,6 +23,7 @@ from types import TracebackType
 from typing import Any
 
 from ...core.runtime.threads import Inbox, Runtime, Signal, Task
+from .line_preemption import unseen
 from .scheduler import _EPOCH_NS, _EPSILON, Scheduler
 from .tasks import Group, Killed, SimTask, SimulationError, _of_the_living
 
@@ -137,7 +138,7 @@ class SimRuntime(Runtime):
         return task
 
     def inbox(self, name: str) -> Inbox:
-        return SimInbox(self)
+        return SimInbox(self) if self.scheduler.lines is None else _UnseenInbox(self)
 
     def signal(self) -> Signal:
         self.scheduler.switch()  # who makes one has looked, and is about to wait
@@ -187,6 +188,12 @@ class SimRuntime(Runtime):
         self.scheduler.switch()
         if self.group.dead:
             self.group.check_alive()
+
+
+class UnseenRuntime(SimRuntime):
+    """For runs that interrupt between lines: the same, at less cost."""
+
+    now = unseen(SimRuntime.now)  # type: ignore[arg-type]
 
 
 class SimSignal(Signal):
@@ -295,6 +302,13 @@ class SimInbox(Inbox):
     def _drain(self, dispose: Callable[[Any], None]) -> None:
         while self._queue:
             dispose(self._queue.popleft())
+
+
+class _UnseenInbox(SimInbox):
+    """For runs that interrupt between lines.  Not ``put``: that may call back."""
+
+    __slots__ = ()
+    take = unseen(SimInbox.take)  # type: ignore[arg-type]
 
 
 class SimLock(AbstractContextManager[Any]):
