@@ -647,8 +647,7 @@ class SimCluster:
                 self.scheduler.unhold(("freeze", server.id))
                 self.scheduler.kill(server.group)
             self.scheduler.kill(self.scheduler.world)
-        if gc.isenabled():  # who turned it off knows a better moment: when this cluster is garbage, too
-            gc.collect()
+        gc.collect()
 
     def __enter__(self) -> SimCluster:
         return self

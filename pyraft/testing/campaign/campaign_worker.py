@@ -133,7 +133,6 @@ def run_seed(scenario: Scenario) -> Report:
     """Run a scenario and say what became of it."""
     began, cpu_began = perf_counter(), process_time()
     result = run_scenario(scenario)
-    gc.collect()
     failure = result.failure
     return Report(
         seed=scenario.seed,
