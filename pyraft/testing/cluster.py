@@ -62,7 +62,8 @@ from .world.sim_network import SimNetwork
 from .world.sim_policies import Policy
 from .world.sim_runtime import SimClock, SimRuntime, SimSignal
 from .world.sim_server import SimServer as SimServer
-from .world.tasks import Group, SimTask, SimulationError, one_cpu
+from .world.tasks import Group, SimTask, SimulationError
+from .world.workers import one_cpu
 
 _SLICE = 0.01  # virtual seconds between two looks at a condition
 _CALM = 3.0  # virtual seconds in which clients go on after the faults have ended
@@ -119,7 +120,7 @@ class SimCluster:
         """
         check_cluster(servers, seed, fsm, config, faults, policy, preempt_lines)
         self.seed = seed
-        self.scheduler = Scheduler(seed, policy, preempt_lines)
+        self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=fsm is KvFsm)
         self.judge = Judge(self)
         self._error_log = ErrorLog(self.scheduler, self.judge.logged_error)
         self._error_log.install()
@@ -647,6 +648,7 @@ class SimCluster:
                 self.scheduler.unhold(("freeze", server.id))
                 self.scheduler.kill(server.group)
             self.scheduler.kill(self.scheduler.world)
+            self.scheduler.close()
         gc.collect()
 
     def __enter__(self) -> SimCluster:

@@ -22,7 +22,7 @@ from pyraft.testing.scenario import (
     load_scenario,
     run_scenario,
 )
-from pyraft.testing.world import tasks
+from pyraft.testing.world import workers
 
 NUMBERS = st.lists(st.integers(0, 500), max_size=5).map(lambda numbers: tuple(sorted(set(numbers))))
 SECONDS = st.floats(0.001, 1000.0)
@@ -142,8 +142,8 @@ class LoudFsm(KvFsm):
 
 
 def threads_at_work():
-    workers = [thread for thread in threading.enumerate() if thread.name == "pyraft-sim-worker"]
-    return len(workers) - len(tasks._idle_workers)
+    threads = [thread for thread in threading.enumerate() if thread.name.startswith("pyraft-sim-")]
+    return len(threads) - len(workers._idle_workers)
 
 
 def test_a_failed_run_leaves_no_thread_at_work():

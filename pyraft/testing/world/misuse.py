@@ -33,7 +33,9 @@ from typing import Any, Protocol
 class Simulated(Protocol):
     """What runs on a simulated thread."""
 
-    killed: bool
+    @property
+    def killed(self) -> bool:
+        """Whether its server has crashed."""
 
     def refuse(self, why: str) -> None:
         """Raise what says ``why``, unless it does not matter any more."""

@@ -13,10 +13,12 @@ from sys import gettrace, settrace
 from threading import get_ident
 from typing import Any
 
+from .greenlets import quickest_workers
 from .line_preemption import IS_TRACED, line_preemption
 from .misuse import bound_early, set_up_guards, take_down_guards
 from .sim_policies import Policy, RandomPolicy
 from .tasks import _MASK, DriverTurn, Group, Killed, SimTask, SimulationError, _raise_in_thread
+from .workers import Workers
 
 _STEP = 1e-6
 """Virtual seconds that a step takes, so that a loop that never waits does not stop the clock."""
@@ -43,13 +45,19 @@ class Scheduler:
     """
 
     def __init__(
-        self, seed: int, policy: Policy | None = None, preempt_lines: float = 0.0, keep_events: int = 2000
+        self,
+        seed: int,
+        policy: Policy | None = None,
+        preempt_lines: float = 0.0,
+        keep_events: int = 2000,
+        may_share_thread: bool = False,
     ) -> None:
         """Make the calling thread the driver.
 
         Args:
             preempt_lines: the probability of a switch at any line of pyraft's code: slow, and
                 finds races on plain attributes.
+            may_share_thread: no task cares which real thread it runs on (see greenlets.py).
         """
         self.seed = seed
         self.time = 0.0
@@ -63,6 +71,7 @@ class Scheduler:
         self.policy = RandomPolicy() if policy is None else policy
         self.policy.seed(self.random("schedule"))
         self.lines = line_preemption(self, preempt_lines) if preempt_lines > 0 else None
+        self._workers = quickest_workers(self) if may_share_thread and self.lines is None else Workers()
         self._streams: dict[str, int] = {}
         self._runnable: list[SimTask] = []
         self._tasks: dict[int, SimTask] = {}
@@ -102,7 +111,7 @@ class Scheduler:
             if matches(task):
                 task.holds += 1
                 task.held(self.time)
-        task.prepare()
+        task.prepare(self._workers.take(task))
         self._tasks[task.number] = task
         self._make_runnable(task)
         return task
@@ -198,11 +207,16 @@ class Scheduler:
         for task in self.tasks(group):
             task.killed = True
         for task in self.tasks(group):
-            if task is not self.current:
+            if task is not self.current and not task.given_up:
                 self._unwind(task)
         for task in [self._driver, *self.tasks()]:
             if task.waits_in is group:
                 self.wake(task)
+
+    def close(self) -> None:
+        """Give back what tasks have run on, if all have ended."""
+        if not self._tasks:
+            self._workers.close()
 
     def fail(self, error: BaseException) -> None:
         """Stop the simulation; the driver raises ``error``.  Only the first one counts."""
@@ -329,24 +343,23 @@ class Scheduler:
             task.serial += 1
             self._make_runnable(task)
 
-    def task_ended(self, task: SimTask) -> None:
-        """The last act of a task: give the baton away."""
+    def task_ended(self, task: SimTask) -> Any:
+        """The last act of a task: name the baton of who goes on."""
         if task.given_up:
             self._stuck.pop(task.ident, None)
-            return  # its baton was taken away long ago
+            return None  # its baton was taken away long ago
         if task.slot >= 0:
             self._remove_runnable(task)
         del self._tasks[task.number]
         task.retire()
         killer, self._killer = self._killer, None
         self.current = killer if killer is not None else self._next()
-        self.current.baton.release()
+        return self.current.baton
 
     def _hand_over(self, me: SimTask, to: SimTask) -> None:
         self.current = to
         to.turns += 1
-        to.baton.release()
-        me.baton.acquire()
+        me.worker.hand_over(to.baton)
         if me.killed:
             raise Killed
 
@@ -369,7 +382,7 @@ class Scheduler:
         turn = self._driver.baton = DriverTurn()
         self.current = to
         try:
-            to.baton.release()
+            to.worker.bell.release()
         except BaseException as error:
             self.fail(error)
         while not turn.has_come:
@@ -401,11 +414,14 @@ class Scheduler:
             )
         )
         self._stuck[task.ident] = task
-        task.killed = task.ended = task.given_up = True
-        task._joiners.clear()
-        if task.slot >= 0:
-            self._remove_runnable(task)
-        self._tasks.pop(task.number, None)
+        self._workers.give_up()
+        for lost in [task, *self._tasks.values()]:
+            if lost.ident == task.ident:  # all that share its thread
+                lost.killed = lost.ended = lost.given_up = True
+                lost._joiners.clear()
+                if lost.slot >= 0:
+                    self._remove_runnable(lost)
+                self._tasks.pop(lost.number, None)
         _raise_in_thread(task.ident, Killed)
         self.current = self._driver
 
@@ -491,8 +507,7 @@ class Scheduler:
             self._lend(task)
         else:
             self.current = task
-            task.baton.release()
-            me.baton.acquire()
+            me.worker.hand_over(task.baton)
         self._killer = before
         if task.number in self._tasks:
             raise SimulationError(f"{task.name} went on after its server had crashed\n{task.stack()}")

@@ -1,25 +1,23 @@
-"""Threads of a simulation: real ones, of which the scheduler lets one run at a time."""
+"""Threads of a simulation, of which the scheduler lets one run at a time."""
 
 from __future__ import annotations
 
 import ctypes
 import logging
-import os
-import sys
 import traceback
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from threading import Lock, Thread, get_ident
+from collections.abc import Callable
+from threading import Lock
 from typing import TYPE_CHECKING, Any
 
 from ...core.runtime.threads import Task
-from .misuse import simulated, unwatch_thread, watch_thread
+from .misuse import simulated
 
 _MASK = (1 << 64) - 1
 
 if TYPE_CHECKING:
     from .scheduler import Scheduler
     from .sim_runtime import SimLock
+    from .workers import Worker
 
 
 class Killed(BaseException):
@@ -84,64 +82,6 @@ class DriverTurn:
         return self.has_come
 
 
-class _Worker:
-    """A pooled thread that runs one task after the other."""
-
-    def __init__(self) -> None:
-        self.baton = Lock()
-        self.baton.acquire()
-        self.task: SimTask | None = None
-        self.thread = Thread(target=self._main, name="pyraft-sim-worker", daemon=True)
-        self.thread.start()
-
-    def _main(self) -> None:
-        _pin_this_thread()
-        _never_interrupt_others()
-        while True:
-            self.baton.acquire()
-            # Before it runs: its last act hands this thread to the next task.
-            task, self.task = self.task, None
-            assert task is not None
-            task.ident = get_ident()
-            task.execute()
-            if task.given_up:
-                return  # another exception may be on its way to this thread
-            del task  # or it, and all it refers to, would live until the next one
-
-    @staticmethod
-    def idle() -> _Worker:
-        return _idle_workers.pop() if _idle_workers else _Worker()
-
-
-_idle_workers: list[_Worker] = []
-_cpu: int | None = None
-
-
-def _pin_this_thread() -> None:
-    """Threads that hand a baton around are three to fourteen times faster on one CPU."""
-    global _cpu
-    if not hasattr(os, "sched_setaffinity"):
-        return
-    if _cpu is None:
-        cpus = sorted(os.sched_getaffinity(0))
-        _cpu = cpus[os.getpid() % len(cpus)]
-    try:
-        os.sched_setaffinity(0, {_cpu})
-    except OSError:
-        pass  # a container may forbid it; it is only slower
-
-
-def _never_interrupt_others() -> None:
-    """Whoever gives the baton away goes on until it waits.
-
-    Otherwise the thread that is woken takes the CPU at once, finds the interpreter taken, and gives the CPU back:
-    three switches instead of one.
-    """
-    if hasattr(os, "sched_setscheduler") and os.sched_getscheduler(0) == os.SCHED_OTHER:
-        with suppress(OSError):  # a container may forbid it; it is only slower
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-
-
 class SimTask(Task):
     """A simulated thread.
 
@@ -149,7 +89,10 @@ class SimTask(Task):
         number: in order of creation; names it in the digest.
         group: what it dies with.
         is_ours: a thread of pyraft's own, which must not wait for pyraft.
+        worker: what it runs on; the driver has none.
     """
+
+    worker: Worker
 
     def __init__(
         self,
@@ -185,7 +128,6 @@ class SimTask(Task):
         self.waits_in: Group | None = None  # whose thing it waits for
         self._scheduler = scheduler
         self._run: Callable[[], None] | None = run
-        self._worker: _Worker | None = None
         self._joiners: list[SimTask] = []
 
     def held(self, now: float) -> None:
@@ -210,19 +152,16 @@ class SimTask(Task):
         """Virtual seconds in which it was held up since it began."""
         return self._held_before + (now - self._held_since if self._held_by else 0.0)
 
-    def prepare(self) -> None:
-        """Take a thread; it waits for its baton."""
-        self._worker = _Worker.idle()
-        self._worker.task = self
-        self.baton = self._worker.baton
+    def prepare(self, worker: Worker) -> None:
+        """Run on ``worker``, which waits for its baton."""
+        self.worker, self.baton, self.ident = worker, worker.baton, worker.ident
 
-    def execute(self) -> None:
-        """The task's life, on its thread."""
+    def execute(self) -> Any:
+        """The task's life, on its worker; return the baton of who goes on, None if the task was given up."""
         scheduler = self._scheduler
         run, self._run = self._run, None
         assert run is not None
         lines = scheduler.lines
-        watch_thread(self)
         try:
             if not self.killed:
                 if lines is not None:
@@ -235,8 +174,7 @@ class SimTask(Task):
         finally:
             if lines is not None:
                 lines.end()
-            unwatch_thread()
-        scheduler.task_ended(self)
+        return scheduler.task_ended(self)
 
     def refuse(self, why: str) -> None:
         """It did what cannot be simulated.
@@ -253,8 +191,7 @@ class SimTask(Task):
         """Give the thread back; wake whoever waits for the end."""
         self.ended = True
         self.parked = False  # it was killed in a wait whose timer still runs
-        assert self._worker is not None
-        _idle_workers.append(self._worker)
+        self.worker.retire()
         for joiner in self._joiners:
             self._scheduler.wake(joiner)
 
@@ -273,7 +210,7 @@ class SimTask(Task):
         return self.ended
 
     def stack(self) -> str:
-        frame = None if self.ended else sys._current_frames().get(self.ident)
+        frame = None if self.ended else self.worker.frame()
         return "" if frame is None else "".join(traceback.format_stack(frame))
 
     def __repr__(self) -> str:
@@ -296,18 +233,3 @@ def _died_of(task: SimTask, error: BaseException) -> BaseException:
 def _raise_in_thread(ident: int, error: type[BaseException]) -> None:
     """Raise ``error`` in a thread at its next instruction of Python, unless it never comes there."""
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), ctypes.py_object(error))
-
-
-@contextmanager
-def one_cpu() -> Iterator[None]:
-    """Keep the calling thread on the CPU that all simulated threads run on."""
-    before = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else None
-    if before == {_cpu}:
-        before = None  # it is there already, and whoever put it there takes it back
-    else:
-        _pin_this_thread()
-    try:
-        yield
-    finally:
-        if before is not None:
-            os.sched_setaffinity(0, before)
