@@ -641,6 +641,10 @@ class SimCluster:
 
     def close(self) -> None:
         """End every thread of the simulation; then nothing of it can be used.  Idempotent."""
+        self._end_threads()
+        gc.collect()
+
+    def _end_threads(self) -> None:
         self._is_closed = True
         self._error_log.remove()
         with one_cpu():
@@ -649,7 +653,6 @@ class SimCluster:
                 self.scheduler.kill(server.group)
             self.scheduler.kill(self.scheduler.world)
             self.scheduler.close()
-        gc.collect()
 
     def __enter__(self) -> SimCluster:
         return self

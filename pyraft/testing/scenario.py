@@ -12,6 +12,7 @@ Whatever a scenario has must be drawn, checked, read and written, so that all st
 
 from __future__ import annotations
 
+import gc
 import json
 from collections.abc import Callable, Container, Iterable
 from dataclasses import asdict, dataclass, field, fields, replace
@@ -420,7 +421,12 @@ def run_scenario(
     Raises:
         ConfigError: no state machine can be built.
     """
-    fsm = load_fsm(scenario.fsm) if fsm is None else fsm
+    result = _run(scenario, load_fsm(scenario.fsm) if fsm is None else fsm, recorder)
+    gc.collect()  # only now is the cluster garbage; earlier it would be looked through twice
+    return result
+
+
+def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) -> RunResult:
     cluster = SimCluster(
         scenario.servers,
         scenario.seed,
@@ -456,7 +462,7 @@ def run_scenario(
         begun=[client.begun for client in cluster.clients],
         history=list(cluster.history),
     )
-    cluster.close()
+    cluster._end_threads()
     return result
 
 

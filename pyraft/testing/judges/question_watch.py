@@ -6,6 +6,7 @@ Every answer comes once and is true.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -121,32 +122,25 @@ class QuestionWatch:
         self._cluster = cluster
         self._broken = broken
         self._asked: dict[Group, list[Asked]] = {}
-        self._transfers: dict[Group, list[Asked]] = {}  # that have no answer yet
+        self._open: dict[Kind, list[Asked]] = {kind: [] for kind in Kind}  # that have no answer yet
 
     def asking(self, server: SimServer, kind: Kind, target: str | None = None) -> Asked:
         """A program is about to ask ``server``."""
         asked = Asked(self._cluster, server, kind, target)
-        others = self._asked.setdefault(asked.group, [])
-        if kind is Kind.CHANGE and any(one.kind is kind and not one.is_done for one in others):
+        if kind is Kind.CHANGE and any(one.group is asked.group for one in self._open[kind]):
             self._cluster.judge.scout.reached("two changes at once")
         return asked
 
     def asked(self, asked: Asked, future: Future[Any]) -> None:
         """It was given ``future``."""
         asked.future = future
-        if asked.kind is Kind.TRANSFER:
-            self._transfers.setdefault(asked.group, []).append(asked)
+        self._open[asked.kind].append(asked)
         self._asked.setdefault(asked.group, []).append(asked)
         future.add_done_callback(partial(self._done, asked))
 
     def transfers(self, group: Group) -> list[Asked]:
         """Those of an incarnation that have no answer yet."""
-        left = [asked for asked in self._transfers.get(group, ()) if not asked.is_done]
-        if left:
-            self._transfers[group] = left
-        else:
-            self._transfers.pop(group, None)
-        return left
+        return [asked for asked in self._open[Kind.TRANSFER] if asked.group is group]
 
     def pending(self, group: Group) -> int:
         """How many futures of an incarnation are not done."""
@@ -159,12 +153,14 @@ class QuestionWatch:
 
     def is_open(self, kind: Kind) -> bool:
         """Whether a question of that kind has no answer yet, at any server."""
-        return any(one.kind is kind and not one.is_done for asked in self._asked.values() for one in asked)
+        return bool(self._open[kind])
 
     def ended(self, group: Group) -> None:
         """An incarnation is over: nobody looks at its futures any more."""
         self._asked.pop(group, None)
-        self._transfers.pop(group, None)
+        self._open = {
+            kind: [one for one in some if one.group is not group] for kind, some in self._open.items()
+        }
 
     def _done(self, asked: Asked, future: Future[Any]) -> None:
         """On the thread that resolved it."""
@@ -176,6 +172,8 @@ class QuestionWatch:
         if asked.is_done:
             self._broken("I11", f"the future of a {what} called its callbacks twice")
         asked.is_done = True
+        with suppress(ValueError):  # its incarnation is over
+            self._open[asked.kind].remove(asked)
         error = future.exception(0)
         judge = self._cluster.judge
         if error is not None:

@@ -112,7 +112,7 @@ class Scheduler:
                 task.holds += 1
                 task.held(self.time)
         task.prepare(self._workers.take(task))
-        self._tasks[task.number] = task
+        self._tasks[task.number] = task.group.tasks[task.number] = task
         self._make_runnable(task)
         return task
 
@@ -157,7 +157,7 @@ class Scheduler:
 
     def tasks(self, group: Group | None = None) -> list[SimTask]:
         """The tasks that have not ended, oldest first."""
-        return [task for task in self._tasks.values() if group is None or task.group is group]
+        return list((self._tasks if group is None else group.tasks).values())
 
     def hold(self, rule: object, matches: Callable[[SimTask], bool]) -> None:
         """Keep the tasks that match from running, those that come later too, until ``unhold(rule)``."""
@@ -350,7 +350,7 @@ class Scheduler:
             return None  # its baton was taken away long ago
         if task.slot >= 0:
             self._remove_runnable(task)
-        del self._tasks[task.number]
+        del self._tasks[task.number], task.group.tasks[task.number]
         task.retire()
         killer, self._killer = self._killer, None
         self.current = killer if killer is not None else self._next()
@@ -422,6 +422,7 @@ class Scheduler:
                 if lost.slot >= 0:
                     self._remove_runnable(lost)
                 self._tasks.pop(lost.number, None)
+                lost.group.tasks.pop(lost.number, None)
         _raise_in_thread(task.ident, Killed)
         self.current = self._driver
 

@@ -37,13 +37,15 @@ class Group:
 
     Attributes:
         watch: called at every switch point of its tasks, before anybody else runs.
+        tasks: those that have not ended, by number, oldest first.
     """
 
-    __slots__ = ("dead", "name", "watch")
+    __slots__ = ("dead", "name", "tasks", "watch")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.dead = False
+        self.tasks: dict[int, SimTask] = {}
         self.watch: Callable[[], None] | None = None
 
     def check_alive(self) -> None:
