@@ -85,6 +85,7 @@ class SimCluster:
         limits: how much every server does at once.
         make_fsm: makes a state machine of the servers' kind.
         is_recovering: an operator is at work on the disks, so no server is started.
+        clients_wait: clients begin nothing meanwhile.
         askers: threads of faults that ask for things; ``check`` waits for their ends.
         refusal: what every state machine raises for a command, None = nothing.  Whoever sets it
             does so before the first command and for good: servers apply commands again.
@@ -139,6 +140,7 @@ class SimCluster:
         self._is_closed = False
         self._faults_go_on = True
         self.is_recovering = False
+        self.clients_wait = False
         self.strikes: list[tuple[int, int]] = []
         self.refusal: Callable[[bytes], CommandRefused | None] = lambda command: None
         self.servers: dict[str, SimServer] = {}

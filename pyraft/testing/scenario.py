@@ -30,6 +30,7 @@ from .campaign.arguments import check_fsm_factory, check_probability
 from .campaign.recorder import Recorder
 from .cluster import SimCluster
 from .faults.basic import Fault
+from .faults.episodes import Episodes
 from .faults.fault_mix import (
     APART,
     EXPERIMENTS,
@@ -50,6 +51,7 @@ _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 
 _VERSION = 1
 _MOST_SERVERS = 25
+_EPISODES = 0.25  # the probability that a seed has those, and no other fault
 _LONGEST_COMMAND = 1000  # bytes; more than any of a KvFsm's
 
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
@@ -332,7 +334,7 @@ def draw_scenario(seed: int, servers: int | None = None, seconds: float = 30.0) 
     else:
         faults += draw_blind_spot(Random(f"scenario/{seed}/blind spot"), faults)
     faults += draw_late(Random(f"scenario/{seed}/late"), faults)
-    return Scenario(
+    scenario = Scenario(
         seed=seed,
         servers=drawn if servers is None else servers,
         seconds=seconds,
@@ -343,6 +345,30 @@ def draw_scenario(seed: int, servers: int | None = None, seconds: float = 30.0) 
         policy=policy.name,
         policy_parameters=policy.parameters,
         preempt_lines=lines,
+    )
+    episodes = Random(f"scenario/{seed}/episodes")
+    return _with_episodes(scenario, episodes) if episodes.random() < _EPISODES else scenario
+
+
+def _with_episodes(scenario: Scenario, rng: Random) -> Scenario:
+    """Short timeouts, so that many fit into the run; short logs, so that new members soon have them."""
+    config = {
+        **scenario.config,
+        "heartbeat_timeout": 0.1,
+        "election_timeout": 0.1,
+        "leader_lease_timeout": rng.choice([0.05, 0.1]),
+        "pre_vote": rng.random() < 0.65,
+        "snapshot_interval": rng.choice([0.5, 120.0]),
+        "snapshot_threshold": 20,
+        "trailing_logs": rng.choice([0, 3, 30]),
+        "max_uncommitted_entries": rng.choice([10, 65536]),
+    }
+    return replace(
+        scenario,
+        config=config,
+        clients=(ClientSpec(rate=30.0, keys=3),) * 2,
+        faults=(FaultSpec(Episodes.name, 0.03, 0.001),),
+        preempt_lines=0.0,
     )
 
 

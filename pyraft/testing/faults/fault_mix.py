@@ -21,6 +21,7 @@ from . import snapshot_traps as st
 from . import thread_traps as t
 from .basic import Fault
 from .blind_spots import BLIND_SPOTS, CrashBetweenSteps, LateOrders
+from .episodes import Episodes
 from .foreign_disks import DifferingEntry, OtherClustersDisk
 from .lease_traps import LEASE_TRAPS
 from .recovering import LostMajority
@@ -76,8 +77,9 @@ APART: tuple[type[Fault], ...] = (
     m.ChangeAtThaw,
     CrashBetweenSteps,
     LateOrders,
+    Episodes,
 )
-"""Kinds that the functions below ``draw_faults`` add to what a profile gives."""
+"""Kinds that no profile has: the functions below ``draw_faults`` add them, or a seed has them alone."""
 
 _BY_NAME = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *APART)}
 

@@ -65,6 +65,16 @@ def restore(
     return reply
 
 
+def draw_state(cluster: SimCluster, server: SimServer, rng: random.Random, value: str) -> bytes | None:
+    """Some keys with ``value``, which nobody else writes; of a user's own state machine, some snapshot's state."""
+    if isinstance(server.fsm, KvFsm):
+        keys = [f"{letter}{number}" for letter in "kb" for number in range(3) if rng.random() < 0.5]
+        whole = json.dumps(dict.fromkeys(keys, value)).encode()
+        return whole if rng.random() < 0.8 else whole[:-1]  # which no state machine can read
+    kept = [stored for other in cluster.servers.values() for stored in other.disk.snapshots]
+    return rng.choice(kept).data if kept else None
+
+
 class _SlowReader(io.BytesIO):
     def __init__(self, cluster: SimCluster, data: bytes, seconds: float) -> None:
         super().__init__(data)
@@ -91,7 +101,8 @@ class Restores(Askers):
 
     def ask_once(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
         server = _any_target(cluster, rng)
-        state = self._draw_state(cluster, server, rng)
+        self._number += 1
+        state = draw_state(cluster, server, rng, f"restored.{self._number}")
         if state is None:
             return
         index = rng.choice([0, server.disk.last_index + rng.randint(0, 3)])
@@ -105,13 +116,3 @@ class Restores(Askers):
             unless=lambda: not cluster.judge.may_lose_one(),
             as_backup=rng.random() < 0.5,
         )
-
-    def _draw_state(self, cluster: SimCluster, server: SimServer, rng: random.Random) -> bytes | None:
-        """Some keys that nobody else writes so; of a user's own state machine, the state of some snapshot."""
-        if isinstance(server.fsm, KvFsm):
-            self._number += 1
-            keys = [f"{letter}{number}" for letter in "kb" for number in range(3) if rng.random() < 0.5]
-            whole = json.dumps({key: f"restored.{self._number}" for key in keys}).encode()
-            return whole if rng.random() < 0.8 else whole[:-1]  # which no state machine can read
-        kept = [stored for other in cluster.servers.values() for stored in other.disk.snapshots]
-        return rng.choice(kept).data if kept else None

@@ -60,13 +60,25 @@ class AtRest:
     def _wrong(self) -> Iterator[str]:
         for server in self._cluster.judge.roster.member_servers():
             if server.is_serving:
-                yield from self._of_log(server)
-                yield from self._of_counters(server)
-                yield from self._of_its_past(server)
-                for question in self._cluster.judge.questions.open(server.group):
-                    yield f"a {question} of {server.id} has no answer"
-                if commands := self._cluster.judge.futures.pending(server.group):
-                    yield f"{commands} commands of {server.id} have no answer"
+                yield from self.wrong_with(server)
+
+    def wrong_with(self, server: SimServer) -> Iterator[str]:
+        """All that shows that the server is not at rest."""
+        yield from self.left_undone(server)
+        yield from self._of_counters(server)
+        yield from self.unanswered(server)
+
+    def left_undone(self, server: SimServer) -> Iterator[str]:
+        """Writes that are due, for which it needs nobody else."""
+        yield from self._of_log(server)
+        yield from self._of_its_past(server)
+
+    def unanswered(self, server: SimServer) -> Iterator[str]:
+        """What its program waits for."""
+        for question in self._cluster.judge.questions.open(server.group):
+            yield f"a {question} of {server.id} has no answer"
+        if commands := self._cluster.judge.futures.pending(server.group):
+            yield f"{commands} commands of {server.id} have no answer"
 
     def _of_log(self, server: SimServer) -> Iterator[str]:
         """Behind a snapshot there are the trailing entries, and what came since."""

@@ -190,6 +190,13 @@ class DiskWatch:
             self._known.votes.setdefault((ballot.term, ballot.voted_for), {})[server] = None
         if self._cluster.is_recovering:
             self._judge.vote_watch.recovering(server, ballot)
+        is_standing = seen.role is RaftState.CANDIDATE and ballot.voted_for == server
+        if is_standing and ballot.term > before.term and self._uses_pre_votes(server):
+            self._judge.candidacies.check_was_encouraged(server, seen, ballot.term)
         self._judge.vote_watch.saved(server, seen, ballot, self._known.committed)
         self._judge.scout.voted(ballot, before)
         seen.ballot = ballot
+
+    def _uses_pre_votes(self, server: str) -> bool:
+        raft = self._cluster.servers[server].raft
+        return raft is not None and bool(raft._node.context.config.pre_vote)

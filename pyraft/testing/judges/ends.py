@@ -9,6 +9,7 @@ from ...errors import CorruptStoreError, FSMFailedError, StorageError
 from .violation import Violation
 
 if TYPE_CHECKING:
+    from ...raft import Raft
     from ..cluster import SimCluster, SimServer
     from ..world.tasks import Group, SimTask
     from .invariants import Judge
@@ -56,6 +57,17 @@ class Ends:
         violation = Violation("start", f"{server.id} cannot start after a crash: {error!r}")
         violation.__cause__ = error
         self._cluster.scheduler.fail(violation)
+
+    def check_started(self, server: SimServer, raft: Raft) -> None:
+        """A start goes on from the newest snapshot, unless that is damaged or the log went on in a later term."""
+        seen, stands_on = self._known.seen(server.id), raft._state.log.snapshot.index
+        newest = seen.disk.snapshot
+        if newest is None or seen.is_damaged or newest.term < seen.logs[-1].term:
+            return
+        if newest.index > stands_on:
+            self._broken(
+                "start", f"{server.id} has a snapshot of entry {newest.index}, and starts from {stands_on}"
+            )
 
     def check_stopped(self, server: SimServer, group: Group) -> None:
         """I12: an incarnation that was shut down has left nothing behind.

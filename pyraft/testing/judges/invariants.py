@@ -84,6 +84,7 @@ from ...raft import Raft
 from ...snapshots.base import SnapshotMeta
 from ..world.line_preemption import unseen
 from ..world.sim_disk import StoredSnapshot, Transaction
+from .candidacies import Candidacies
 from .disk_watch import DiskWatch
 from .ends import Ends
 from .fsm_watch import FsmWatch
@@ -169,6 +170,7 @@ class Judge:
         self.questions = QuestionWatch(cluster, self.broken)
         self.timekeeper = Timekeeper(cluster, self.broken)
         self.vote_watch = VoteWatch(self.broken)
+        self.candidacies = Candidacies(self.broken)
         self.snapshot_watch = SnapshotWatch(self.broken)
         self.restores = RestoreWatch(self.broken, cluster.written_anew)
         self._member_watch: MemberWatch | None = None
@@ -246,6 +248,11 @@ class Judge:
         """A new incarnation begins."""
         self.known.seen(server.id).begin()
         self.timekeeper.sign_of_life(server.id)
+
+    @_undisturbed
+    def started(self, server: SimServer, raft: Raft) -> None:
+        """It has read its disk."""
+        self.ends.check_started(server, raft)
 
     def watch(self, server: SimServer, group: Group, raft: Raft) -> None:
         """Look at what an incarnation publishes whenever one of its threads could be switched out."""

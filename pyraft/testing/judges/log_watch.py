@@ -43,6 +43,11 @@ class DiskLog:
         return self._members[-1][1]
 
     @property
+    def former_members(self) -> Configuration:
+        """The configuration before that one; empty if there is none."""
+        return self._members[max(len(self._members) - 2, 0)][1]
+
+    @property
     def members_index(self) -> int:
         """The log index of that configuration."""
         return self._members[-1][0]

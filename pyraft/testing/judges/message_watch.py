@@ -59,6 +59,7 @@ class MessageWatch:
                 self._broken(
                     "I8", f"{server.id} asks for votes in term {request.term}, but its disk says {ballot}"
                 )
+            self._judge.candidacies.check_request(server.id, request)
         self._judge.scout.request_sent(src, dst, seen, request)
         peer = self._cluster.servers.get(dst.split(":")[0])
         if peer is not None:  # an operator may have named a wrong address
@@ -128,6 +129,7 @@ class MessageWatch:
         self._vote_answered(server, seen, request, response)
         if isinstance(request, TimeoutNowRequest) and isinstance(response, TimeoutNowResponse):
             term = seen.ballot.term
+            self._judge.candidacies.ordered(server.id, term + 1)
             if request.term < term:
                 self._broken(
                     "office", f"{server.id}, in term {term}, obeys an order to stand of term {request.term}"
@@ -155,6 +157,8 @@ class MessageWatch:
         if isinstance(response, RequestVoteResponse | RequestPreVoteResponse) and response.granted:
             is_over = request.term in self._known.reigns or request.term < seen.ballot.term
             self._judge.vote_watch.granted(server.id, seen, request, is_over)
+            if isinstance(request, RequestPreVoteRequest):
+                self._judge.candidacies.pre_vote_granted(server.id, request.header.id, request.term)
 
     def _acknowledged(
         self, server: SimServer, seen: Seen, request: AppendEntriesRequest, response: AppendEntriesResponse

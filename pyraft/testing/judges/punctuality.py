@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 _TICK = 0.05  # virtual seconds between two looks; there are none while nobody sends anything
 _SLACK = 0.2  # for late looks, a clock that runs slow, and threads that others keep waiting
 _SLOWEST_CLOCK = 0.9
+_LITTLE_SLACK = 0.01  # where no fault touches clocks, disks or lines
 _ANSWERS_WITHIN = 2.0  # seconds more
 _CUTS_WITHIN = 1.0  # seconds for each step
 _STOPS_WITHIN = 3.0  # seconds from the moment at which a server gives up until its threads are gone
@@ -71,7 +72,11 @@ class _Instant:
 
 
 class Timekeeper:
-    """Looks at every server now and then."""
+    """Looks at every server now and then.
+
+    Attributes:
+        is_strict: nothing slows a server down without the scheduler's knowledge.
+    """
 
     def __init__(self, cluster: SimCluster, broken: Callable[[str, str], None]) -> None:
         """``broken`` is told of every promise that does not hold."""
@@ -94,6 +99,7 @@ class Timekeeper:
         self._contacts: dict[tuple[Group, str], tuple[object, float]] = {}  # what it said of that before
         # Where a log begins that is to be cut, and since when.
         self._uncut: dict[str, tuple[int, _Instant]] = {}
+        self.is_strict = False
         self._due = 0.0
         self._looked_at = 0.0
 
@@ -219,7 +225,8 @@ class Timekeeper:
             if not self._should_stand(server):
                 self.sign_of_life(id)  # what it waits for is not a leader; its time begins when that is over
             idle = self._since(id, self._signs.get(id, _Instant()))
-            if idle > 2 * config.heartbeat_timeout / _SLOWEST_CLOCK + _SLACK:
+            slack = _LITTLE_SLACK if self.is_strict else _SLACK
+            if idle > 2 * config.heartbeat_timeout / _SLOWEST_CLOCK + slack:
                 self._broken(
                     "campaign", f"{id} hears from nobody for {idle:.3f} s and does not stand for election"
                 )

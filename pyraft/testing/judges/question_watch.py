@@ -18,6 +18,7 @@ from ...errors import (
     LeadershipLostError,
     LeadershipTransferInProgressError,
     NotAppliedError,
+    NothingNewToSnapshotError,
     NotLeaderError,
     NotVoterError,
     RaftError,
@@ -48,6 +49,7 @@ class Kind(Enum):
     TRANSFER = "transfer"
     CAMPAIGN = "campaign"
     RESTORE = "restore"
+    SNAPSHOT = "snapshot"
 
 
 _SENSIBLE: dict[Kind, tuple[type[RaftError], ...]] = {
@@ -69,6 +71,7 @@ _SENSIBLE: dict[Kind, tuple[type[RaftError], ...]] = {
         LeadershipTransferInProgressError,
     ),
     Kind.CAMPAIGN: (NotVoterError, NotLeaderError),
+    Kind.SNAPSHOT: (NothingNewToSnapshotError, SnapshotFailedError, StorageError),
     Kind.RESTORE: (
         ConfigError,
         NotLeaderError,
@@ -86,6 +89,7 @@ class Asked:
 
     Attributes:
         committed: the highest committed index.
+        applied: up to where its state machine had got.
         led_in: the latest term in which the server had led.
         leads_in: the term in which it leads, 0 if it does not.
         leaders_term: the latest term in which anybody had.
@@ -103,6 +107,7 @@ class Asked:
         self.kind = kind
         self.target = target
         self.committed = len(judge.committed) - 1
+        self.applied = 0 if server.raft is None else server.raft.applied_index
         self.led_in = seen.led_in
         self.leads_in = leads_in(server)
         self.leaders_term = judge.last_term
@@ -224,9 +229,13 @@ class QuestionWatch:
                 self._check_transfer(judge, asked)
             case Kind.CHANGE:
                 judge.check_change(asked.server.id, asked.future)
+                if getattr(asked.future, "index", 0) <= asked.committed:  # no entry has proved that it leads
+                    self._check_verified(judge, asked)
                 judge.scout.reached("change succeeded")
             case Kind.CAMPAIGN:
                 judge.scout.reached("campaign asked for")
+            case Kind.SNAPSHOT:
+                judge.check_snapshot(asked.server.raft, asked.applied, value.index)
             case Kind.RESTORE:
                 if judge.restores.is_stranded(judge.seen(asked.server.id).disk, judge.committed):
                     self._broken("I11", f"a {asked.kind.value} of {asked.server.id} succeeded uncommitted")

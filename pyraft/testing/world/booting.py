@@ -56,5 +56,6 @@ def boot(cluster: SimCluster, server: SimServer, group: Group) -> None:
         server.boot_error = error
         return
     server.fsm, server.raft = fsm, raft
+    cluster.judge.started(server, raft)
     cluster.judge.watch(server, group, raft)
     raft.start()

@@ -221,7 +221,7 @@ class KvClient:
             first += size
             self.begun = first - 1
             wanted = [(number, place) for place, number in enumerate(numbers) if number not in self._left_out]
-            if wanted:
+            if wanted and not self._cluster.clients_wait:
                 self._ask(self._target or target, wanted, self._patience(first - size))
 
     def _patience(self, number: int) -> Patience:

@@ -110,6 +110,7 @@ class SimDisk:
         conditions: how it behaves from now on.
         slow_until: until this instant of virtual time every commit takes ``slow_by`` more.
         in_flight: the transaction whose commit is under way, or None.
+        lands: the probability that a write is there whose server died in the middle of it.
         sync: other than FULL it lies: what it calls durable is not.
         is_truncated: its file is shorter than it says, so no store can be opened on it.
         counts: of what happened.
@@ -122,6 +123,7 @@ class SimDisk:
         self.watchers = list(watchers)
         self.slow_until = 0.0
         self.slow_by = 0.0
+        self.lands = 0.5
         self.is_full = False
         self.is_truncated = False
         self.sync = Sync.FULL
@@ -223,7 +225,7 @@ class SimDisk:
         transaction, self.in_flight = self.in_flight, None
         if transaction is None:
             return
-        if self._random.random() < 0.5:
+        if self._random.random() < self.lands:
             self.counts["landed"] += 1
             self.commit(transaction)
         else:
@@ -244,7 +246,7 @@ class SimDisk:
     def settle_snapshot(self, stored: StoredSnapshot) -> None:
         """The closing of ``stored`` was cut off: it is there whole, or not at all."""
         self.closing.remove(stored)
-        if self._random.random() < 0.5:
+        if self._random.random() < self.lands:
             self.keep_snapshot(stored)
 
     def damage_snapshot(self) -> str:

@@ -22,6 +22,8 @@ from __future__ import annotations
 from .by_kind import BY_KIND
 from .leases import LEASES
 from .mutant import Edit, Mutant
+from .unseen import UNSEEN
+from .unseen_too import UNSEEN_TOO
 
 _NO_POKE_OF_THE_FSM = Edit(
     "core/node.py",
@@ -1164,5 +1166,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *_MEMBERS,
     *_READS_AND_TRANSFERS,
     *BY_KIND,
+    *UNSEEN,
+    *UNSEEN_TOO,
     *LEASES,
 )

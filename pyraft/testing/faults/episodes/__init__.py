@@ -1,0 +1,44 @@
+"""Short stories, one after the other, in a cluster that is well in between; each is judged when it ends.
+
+Other faults strike a busy cluster, where the next command or the next strike hides what a server has left undone,
+and where nobody can say how soon things must go on.  Here one thing happens at a time, and then nothing.
+
+stage.py has what can be done to a cluster, deeds.py what is asked of it, stories.py how the two are drawn together.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING
+
+from ..basic import Fault
+from .stage import Stage
+from .stories import draw_story
+
+if TYPE_CHECKING:
+    from ...cluster import SimCluster
+
+
+class Episodes(Fault):
+    """Each strike is a whole episode; strikes that are due meanwhile are left out.  Goes with no other fault."""
+
+    name = "episodes"
+    _is_playing = False
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        self._stage = Stage(cluster)
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        self._is_playing = True
+        cluster.judge.timekeeper.is_strict = cluster.scheduler.lines is None
+        draw_story(self._stage, rng)(self._stage, rng)
+        self._stage.bring_all_back()
+        self._stage.aftermath.check_leader(self._stage.well, are_all=True)
+        self._stage.aftermath.check_rest(self._stage.well)
+        self._stage.aftermath.check_answers()
+        self._is_playing = cluster.clients_wait = cluster.judge.timekeeper.is_strict = False
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        """An episode that has begun is played to its end, or a server that hangs would not be found."""
+        if self._is_playing:
+            cluster.scheduler.wait_until(lambda: not self._is_playing)
