@@ -31,8 +31,9 @@ def test_the_tasks_of_a_cluster_share_a_thread_that_ends_with_it():
     assert not carrier.is_alive()
 
 
-def test_without_the_package_a_run_is_the_same(monkeypatch):
-    scenario = Scenario(seed=1, servers=3, seconds=1.0)
+@pytest.mark.parametrize("preempt_lines", [0.0, 0.03])
+def test_without_the_package_a_run_is_the_same(monkeypatch, preempt_lines):
+    scenario = Scenario(seed=1, servers=3, seconds=1.0, preempt_lines=preempt_lines)
     shared = run_scenario(scenario)
 
     monkeypatch.setitem(sys.modules, "greenlet", None)

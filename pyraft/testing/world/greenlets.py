@@ -3,8 +3,8 @@
 A hand-over then needs no help of the kernel, and the run is the same step by step.  The driver keeps its own thread,
 so that it still sees Ctrl-C and a task that is stuck.
 
-Not for users' state machines, whose servers would share a ``threading.local``; and not where lines are traced,
-which Python does by thread.
+Not for users' state machines, whose servers would share a ``threading.local``.  From Python 3.12 on not where lines are
+interrupted either: there they are watched by thread (line_preemption.py).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from threading import Lock, Thread
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from .line_preemption import IS_TRACED
 from .misuse import unwatch_thread, watch_thread
 from .tasks import DriverTurn, SimTask
 from .workers import Worker, Workers, settle_this_thread
@@ -28,7 +29,9 @@ def quickest_workers(scheduler: Scheduler) -> Workers:
         import greenlet
     except ImportError:
         return Workers()
-    return Greenlets(scheduler, greenlet) if sys.gettrace() is None else Workers()
+    if sys.gettrace() is not None or (scheduler.lines is not None and not IS_TRACED):
+        return Workers()
+    return Greenlets(scheduler, greenlet)
 
 
 class Greenlets(Workers):
@@ -37,13 +40,14 @@ class Greenlets(Workers):
     def __init__(self, scheduler: Scheduler, greenlet: Any) -> None:
         self._scheduler = scheduler
         self._greenlet = greenlet
+        self._kind = _GreenWorker if scheduler.lines is None else _TracedWorker
         self._carrier: _Carrier | None = None
 
     def take(self, task: SimTask) -> Worker:
         carrier = self._carrier
         if carrier is None:
             carrier = self._carrier = _Carrier(self._scheduler, self._greenlet)
-        worker = carrier.idle.pop() if carrier.idle else _GreenWorker(carrier)
+        worker = carrier.idle.pop() if carrier.idle else self._kind(carrier)
         worker.task = task
         return worker
 
@@ -141,3 +145,18 @@ class _GreenWorker:
                 break
             self.hand_over(baton)
         self.baton.task = None
+
+
+class _TracedWorker(_GreenWorker):
+    """The tracer, and whether Python is in the middle of calling it, belong to the thread: each task keeps its own."""
+
+    def hand_over(self, baton: Any) -> None:
+        tracer = sys.gettrace()
+        if tracer is not None:
+            sys.settrace(None)
+        if type(baton) is DriverTurn:
+            sys.call_tracing(self._carrier.home.switch, (baton,))
+        else:
+            sys.call_tracing(baton.switch, ())
+        if tracer is not None:
+            sys.settrace(tracer)

@@ -71,7 +71,7 @@ class Scheduler:
         self.policy = RandomPolicy() if policy is None else policy
         self.policy.seed(self.random("schedule"))
         self.lines = line_preemption(self, preempt_lines) if preempt_lines > 0 else None
-        self._workers = quickest_workers(self) if may_share_thread and self.lines is None else Workers()
+        self._workers = quickest_workers(self) if may_share_thread else Workers()
         self._streams: dict[str, int] = {}
         self._runnable: list[SimTask] = []
         self._tasks: dict[int, SimTask] = {}
