@@ -13,12 +13,14 @@ from pyraft.core.roles.membership_changes import MembershipChanges
 from pyraft.core.rules.election import Newborn
 from pyraft.core.runtime.limits import Limits
 from pyraft.core.shared.leadership import Session
+from pyraft.core.shared.state import RaftState
 from pyraft.errors import EnqueueTimeoutError, NotLeaderError, NotVoterError, RaftShutdownError
 from pyraft.futures import ApplyFuture, IndexFuture
 from pyraft.messages import TimeoutNowRequest, TimeoutNowResponse
 from pyraft.testing import SimCluster
 from pyraft.testing.faults.blind_spots import LateOrders
 from pyraft.testing.faults.member_faults import ChangeAtThaw
+from pyraft.testing.judges.future_watch import leads_in
 from pyraft.testing.judges.question_watch import Kind
 from pyraft.testing.judges.survival import Survival
 from pyraft.testing.judges.violation import Violation
@@ -136,6 +138,25 @@ def test_who_is_told_that_a_server_has_stopped_finds_that_it_has(cluster):
 
     with pytest.raises(Violation, match="I11: .* was told that n. has stopped, and it runs"):
         cluster.run(0.1)
+
+
+def test_a_server_that_was_elected_while_it_refused_a_command_has_told_the_truth(cluster):
+    leader, future = cluster.leader(), ApplyFuture(cluster.world)
+    future.try_set_exception(NotLeaderError(leader.id, None, None))
+
+    cluster.judge.asked(leader, leader.group, b"refused", future, 0)
+
+    cluster.run(0.1)
+    assert cluster.judge.coverage["refused: not leader"]
+
+
+def test_a_server_does_not_count_as_a_leader_before_it_says_so(cluster, monkeypatch):
+    leader = cluster.leader()
+    assert leads_in(leader) == leader.raft.term
+
+    monkeypatch.setattr(leader.raft._state, "role", RaftState.CANDIDATE)
+
+    assert leads_in(leader) == 0
 
 
 def test_a_leader_that_says_it_does_not_lead_is_noticed(cluster):

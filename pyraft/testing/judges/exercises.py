@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from ...errors import EnqueueTimeoutError, LeadershipTransferInProgressError, RaftError
 from ...log import LogType
 from ..sim_kv import KvFsm, encode_command
+from .future_watch import leads_in
 
 if TYPE_CHECKING:
     from ...futures import ApplyFuture
@@ -299,8 +300,9 @@ class Exercises:
         for number in range(_AT_WORK):
             command = encode_command(f"{server.id}.{number}", ("get",))
             with suppress(RaftError):
+                led_in = leads_in(server)
                 futures.append(raft.apply(command, 0.0))
-                self._cluster.judge.asked(server, server.group, command, futures[-1])
+                self._cluster.judge.asked(server, server.group, command, futures[-1], led_in)
         return futures
 
     def _check_returned(self, server: SimServer, leader: Raft) -> None:

@@ -55,9 +55,11 @@ class FutureWatch:
         self._broken = broken
         self._watched: dict[Group, list[_Watched]] = {}
 
-    def made(self, server: SimServer, group: Group, command: bytes, future: ApplyFuture) -> None:
-        """``future`` is of ``command``, given to ``server``."""
-        watched = _Watched(command, future, leads_in(server))
+    def made(
+        self, server: SimServer, group: Group, command: bytes, future: ApplyFuture, led_in: int | None
+    ) -> None:
+        """``future`` is of ``command``, given to ``server``; see ``Judge.asked``."""
+        watched = _Watched(command, future, leads_in(server) if led_in is None else led_in)
         self._watched.setdefault(group, []).append(watched)
         future.add_done_callback(partial(self._done, server, group, watched))
 
@@ -152,7 +154,9 @@ def runs(server: SimServer, group: Group) -> bool:
 
 def leads_in(server: SimServer) -> int:
     """The term that the server leads, as it sees it itself; 0 if it does not."""
-    leadership = None if server.raft is None else server.raft._node.context.leadership
+    if server.raft is None or server.raft._state.role is not RaftState.LEADER:
+        return 0  # a leadership is there a moment before callers are told
+    leadership = server.raft._node.context.leadership
     return leadership.term if leadership is not None and leadership.alive else 0
 
 

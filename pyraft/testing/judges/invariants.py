@@ -398,9 +398,15 @@ class Judge:
     # -- callers -----------------------------------------------------------------------------------
 
     @_undisturbed
-    def asked(self, server: SimServer, group: Group, command: bytes, future: ApplyFuture) -> None:
-        """A caller was given ``future``."""
-        self.futures.made(server, group, command, future)
+    def asked(
+        self, server: SimServer, group: Group, command: bytes, future: ApplyFuture, led_in: int | None = None
+    ) -> None:
+        """A caller was given ``future``.
+
+        Args:
+            led_in: what ``leads_in`` said before the call, for callers in whose middle a server may be elected.
+        """
+        self.futures.made(server, group, command, future, led_in)
 
     @_undisturbed
     def woken(self, server: SimServer, outcome: Outcome, waited_since: float) -> None:

@@ -107,7 +107,7 @@ class Asked:
         self.kind = kind
         self.target = target
         self.committed = len(judge.committed) - 1
-        self.applied = 0 if server.raft is None else server.raft.applied_index
+        self.applied = 0 if server.raft is None else server.raft._node.context.fsm.applied_index
         self.led_in = seen.led_in
         self.leads_in = leads_in(server)
         self.leaders_term = judge.last_term

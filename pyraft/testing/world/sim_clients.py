@@ -18,6 +18,7 @@ from ...errors import NotAppliedError, NotLeaderError, RaftError, RaftShutdownEr
 from ...futures import ApplyFuture
 from ...log import Log
 from ..campaign.arguments import check_command
+from ..judges.future_watch import leads_in
 from ..judges.linearizability import Operation
 from ..sim_kv import CommandRefused, draw_operation, encode_command
 from .sim_runtime import SimSignal
@@ -132,12 +133,13 @@ def _ask(
         # Those before it in the burst may have waited for room until little of the time was left.
         outcome.in_haste |= deadline - cluster.now < patience.answers / 2
         command, room = outcome.command, min(max(deadline - cluster.now, 0.0), patience.room)
+        led_in = leads_in(server)
         try:
             future = raft.apply_log(command, room) if isinstance(command, Log) else raft.apply(command, room)
         except Exception as error:
             outcome.fail(error)
             continue
-        judge.asked(server, group, command.data if isinstance(command, Log) else command, future)
+        judge.asked(server, group, command.data if isinstance(command, Log) else command, future, led_in)
         future.add_done_callback(partial(_note_instant, cluster, outcome))
         waiting.append((outcome, future))
     for outcome, future in waiting:

@@ -18,6 +18,7 @@ from ....messages import (
     TimeoutNowRequest,
 )
 from ...judges.aftermath import Aftermath
+from ...judges.future_watch import leads_in
 from ...judges.question_watch import Kind
 from ...sim_kv import KvFsm, encode_command
 from ...world.asking import Question
@@ -107,7 +108,8 @@ class Stage:
             try:
                 if isinstance(server.fsm, KvFsm):
                     command = encode_command(f"{server.id}.{number}", ("get",))
-                    self.cluster.judge.asked(server, group, command, raft.apply(command, 0.0))
+                    led_in = leads_in(server)
+                    self.cluster.judge.asked(server, group, command, raft.apply(command, 0.0), led_in)
                 else:
                     raft.barrier(0.0)
             except RaftError:
