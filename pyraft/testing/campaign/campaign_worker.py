@@ -108,7 +108,7 @@ class Worker:
 def _work(connection: Connection[Any, Any], number: int, options: Options, hang_after: float) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal sends it to all; the parent ends this
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    logging.disable()
+    logging.disable(logging.WARNING)  # errors are judged
     if hasattr(os, "sched_setaffinity"):
         cpus = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, {cpus[number % len(cpus)]})  # or two simulations might share one

@@ -442,8 +442,12 @@ class Judge:
 
     def logged_error(self, text: str) -> None:
         """pyraft says that something went wrong."""
-        if not self.strangers.expects(text):
+        if not self.strangers.expects(text) and not self._is_about_former_leader(text):
             self.broken("log", f"an error was logged: {text}")
+
+    def _is_about_former_leader(self, text: str) -> bool:
+        """To those who have forgotten it, a leader that was removed and speaks late is like another cluster's."""
+        return any(text.startswith(f"refused a leader: {id} at ") for id in self.known.leaders.values())
 
     def broken(self, promise: str, what: str) -> None:
         """A promise does not hold: end the simulation."""

@@ -83,7 +83,7 @@ def main(arguments: list[str]) -> None:
     found = Path(pyraft.__file__).parents[1]
     if found.resolve() != Path(copy).resolve():
         raise SystemExit(f"this would test {found} and not {copy}")
-    logging.disable(logging.CRITICAL)
+    logging.disable(logging.WARNING)  # errors are judged
     _stay_on_one_cpu(int(os.environ.get("WORKER", "0")))
     if what == "calm":
         run_calm()
