@@ -10,11 +10,15 @@ from pathlib import Path
 import pytest
 
 import pyraft
+from pyraft.log import Log
 from pyraft.testing import SimCluster
 from pyraft.testing.world import line_preemption
 from pyraft.testing.world.line_preemption import is_production
 from pyraft.testing.world.scheduler import Scheduler
+from pyraft.testing.world.sim_disk import SimDisk
 from pyraft.testing.world.sim_policies import RandomPolicy
+from pyraft.testing.world.sim_runtime import SimRuntime
+from pyraft.testing.world.sim_store import SimStore
 from tests.compiled_core import replaces_a_part
 
 SOURCE = """
@@ -246,3 +250,20 @@ def test_what_a_killed_task_leaves_behind_prints_nothing(monkeypatch):
         assert not scheduler.tasks()
 
     assert not printed
+
+
+def test_a_read_of_many_entries_takes_as_many_steps_as_a_read_of_one():
+    scheduler = Scheduler(1, preempt_lines=1.0)
+    store = SimStore(SimDisk(scheduler, "n1"), SimRuntime(scheduler))
+    store.store_logs([Log(index, 1, data=b"some") for index in range(1, 51)])
+    steps = []
+
+    def read():
+        for last in (1, 50):
+            before = scheduler.steps
+            assert len(store.get_logs(1, last, 10_000)) == last
+            steps.append(scheduler.steps - before)
+
+    scheduler.spawn("reader", read).join()
+
+    assert steps == [1, 1]

@@ -185,11 +185,14 @@ class SimDisk:
         record = self._entries.get(index)
         if record is None:
             raise LogNotFoundError(index)
-        if self._scheduler.lines is None:
+        # Not interrupted between lines: a read of many entries would take longer than servers wait for answers.
+        scheduler = self._scheduler
+        before, scheduler.undisturbed = scheduler.undisturbed, True
+        try:
             values = _values_in(record, index)
             log = None if values is None else Log(*values)
-        else:
-            log = _log_in(record, index)  # whether decode_log runs must not depend on what ran before
+        finally:
+            scheduler.undisturbed = before
         if log is None:
             raise CorruptStoreError(f"the record of entry {index} on {self.server}'s disk is damaged")
         return log
@@ -383,21 +386,17 @@ class SimDisk:
         self._configurations = sorted(known + new) if new else known
 
 
-def _log_in(record: bytes, index: int) -> Log | None:
-    """The entry that a record holds; None if it is not what was written as that of ``index``."""
+@lru_cache(maxsize=4096)
+def _values_in(record: bytes, index: int) -> tuple[int, int, LogType, bytes, bytes, None, bytes] | None:
+    """What the record's entry is made of; None if it is not what was written as that of ``index``.
+
+    Every read makes another entry of that, as on real disks.
+    """
     stored_index, checksum = _RECORD.unpack_from(record)
     encoded = record[_RECORD.size :]
     if stored_index != index or zlib.crc32(encoded, index) != checksum:
         return None
-    return decode_log(encoded)
-
-
-@lru_cache(maxsize=4096)
-def _values_in(record: bytes, index: int) -> tuple[int, int, LogType, bytes, bytes, None, bytes] | None:
-    """What that entry is made of: every read makes another one, as on real disks."""
-    log = _log_in(record, index)
-    if log is None:
-        return None
+    log = decode_log(encoded)
     return log.index, log.term, log.type, log.data, log.extensions, None, log.encoded
 
 
