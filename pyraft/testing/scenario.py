@@ -29,7 +29,7 @@ from ..fsm import FSM
 from .campaign.arguments import check_fsm_factory, check_probability
 from .campaign.recorder import Recorder
 from .cluster import SimCluster
-from .faults.basic import Fault
+from .faults.basic import Fault, check_go_together
 from .faults.episodes import Episodes
 from .faults.fault_mix import (
     APART,
@@ -163,6 +163,7 @@ class Scenario:
         for first, end in self.calm:
             _check_count("calm: from", first, 0, None)
             _check_count("calm: to", end, first, None)
+        check_go_together([KIND_OF[fault.kind] for fault in self.faults])
         self.make_config()
         self.make_limits()
         self.make_policy()

@@ -10,7 +10,7 @@ from ...config import Config
 from ...errors import ConfigError
 from ...fsm import FSM
 from ...log import Log, LogType
-from ..faults.basic import Fault
+from ..faults.basic import Fault, check_go_together
 from ..world.sim_policies import Policy
 
 
@@ -114,6 +114,7 @@ def _check_faults(faults: Any) -> None:
             raise ConfigError(
                 f"{fault!r} is not a Fault: use instances of the classes in pyraft.testing.faults"
             )
+    check_go_together([type(fault) for fault in faults or ()])
 
 
 def check_fsm_factory(fsm: Any) -> None:

@@ -23,6 +23,8 @@ class Fault(ABC):
     """One kind of trouble."""
 
     name: ClassVar[str]
+    goes_alone: ClassVar[bool] = False
+    """Whether its judges take it for the only one."""
 
     def __init__(self, every: float = 10.0, lasting: float = 3.0) -> None:
         """``every``: mean seconds of peace; ``lasting``: mean seconds of trouble."""
@@ -53,6 +55,15 @@ class Fault(ABC):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(every={self.every:.3g}, lasting={self.lasting:.3g})"
+
+
+def check_go_together(kinds: Sequence[type[Fault]]) -> None:
+    """Raise ConfigError if one of ``kinds`` goes alone, and there are others."""
+    for kind in kinds:
+        if kind.goes_alone and len(kinds) > 1:
+            raise ConfigError(
+                f"the fault {kind.name!r} is judged as if nothing else went wrong: give it a run of its own"
+            )
 
 
 def _check_seconds(what: str, seconds: object) -> None:

@@ -39,6 +39,8 @@ costs the same however long the run is.
 | rest | when nothing is under way, logs are short, counters 0, and questions answered | |
 | office | a leader who could not hand over stays             | dissertation §3.10     |
 |     | nobody stands while it hears a leader, and nobody follows who was cut off or removed | §4.2.3 |
+|     | nobody begins a term without pre-votes or its leader's order | dissertation §9.6    |
+| start | after a crash a server starts, from its newest snapshot, and finishes what was begun | |
 | log | no error is logged that nothing explains                   |                        |
 | stopped | a server stops by itself only for what was done to it  |                        |
 
@@ -48,6 +50,7 @@ happens; what each checks:
 | module                             | watches                                                       |
 |------------------------------------|---------------------------------------------------------------|
 | office_watch.py, vote_watch.py     | who leads and commits; whom to vote for                       |
+| candidacies.py                     | who may begin a term                                          |
 | disk_watch.py, log_watch.py        | logs and ballots on disks; snapshots                          |
 | message_watch.py                   | what servers say                                              |
 | fsm_watch.py, restore_watch.py     | state machines; snapshots from outside                        |
@@ -57,6 +60,7 @@ happens; what each checks:
 | crowds.py, offices.py              | many who ask at once; who leads while all is well             |
 | at_rest.py, survival.py            | a cluster at rest, and one without a minority                 |
 | availability.py                    | whether a majority gets on while faults strike the others     |
+| aftermath.py, electable.py         | what follows an episode; who can elect a leader               |
 | ends.py, end_checks.py             | the end of a server, and of a run (I14, I5 and I12 once more) |
 
 What the judge knows is in known.py and seen.py.  What runs have reached is counted by the names in coverage.py and

@@ -3,7 +3,8 @@
 Other faults strike a busy cluster, where the next command or the next strike hides what a server has left undone,
 and where nobody can say how soon things must go on.  Here one thing happens at a time, and then nothing.
 
-stage.py has what can be done to a cluster, deeds.py what is asked of it, stories.py how the two are drawn together.
+stage.py has what can be done to a cluster, and deeds.py what is asked of it.  The stories that are made of those are in
+losses.py, deaths.py and loads.py; judges/aftermath.py says what must follow.
 """
 
 from __future__ import annotations
@@ -13,16 +14,17 @@ from typing import TYPE_CHECKING
 
 from ..basic import Fault
 from .stage import Stage
-from .stories import draw_story
+from .stories import tell_one
 
 if TYPE_CHECKING:
     from ...cluster import SimCluster
 
 
 class Episodes(Fault):
-    """Each strike is a whole episode; strikes that are due meanwhile are left out.  Goes with no other fault."""
+    """Each strike is a whole episode; strikes that are due meanwhile are left out."""
 
     name = "episodes"
+    goes_alone = True
     _is_playing = False
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
@@ -31,7 +33,7 @@ class Episodes(Fault):
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         self._is_playing = True
         cluster.judge.timekeeper.is_strict = cluster.scheduler.lines is None
-        draw_story(self._stage, rng)(self._stage, rng)
+        tell_one(self._stage, rng)
         self._stage.bring_all_back()
         self._stage.aftermath.check_leader(self._stage.well, are_all=True)
         self._stage.aftermath.check_rest(self._stage.well)

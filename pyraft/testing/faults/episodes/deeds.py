@@ -23,18 +23,28 @@ def change_members(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     """One more voter or one less, so that there are two to five mostly: with an even number every vote counts."""
     voters = len(stage.voters())
     if rng.random() < _ONE_MORE.get(voters, 0.0):
-        return _add_any(stage, leader, rng)
+        return _add(stage, leader, rng)
     return _take_vote(stage, leader, rng)
 
 
-def _add_any(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+def _add(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     cluster, members = stage.cluster, stage.cluster.judge.members
     others = [one for one in cluster.servers.values() if not members.is_voter(one.id)]
     server = empty_server(stage) if not others or rng.random() < 0.3 else None
     server = server or rng.choice(others or stage.voters())
     if not server.is_serving:
         cluster.revive(server)
-    return add(stage, leader, server, rng)
+    id, address, seconds = server.id, server.address, rng.choice([None, _patience(stage)])
+    if members.find(id) is None and rng.random() < 0.15:
+        stage.ask(leader, Kind.CHANGE, lambda raft: raft.add_nonvoter(id, address, timeout=seconds))
+    else:
+        add_voter(stage, leader, server, seconds)
+    return server
+
+
+def add_voter(stage: Stage, leader: SimServer, server: SimServer, seconds: float | None = None) -> None:
+    """Give it ``seconds`` to catch up; None: as long as it answers."""
+    stage.ask(leader, Kind.CHANGE, lambda raft: raft.add_voter(server.id, server.address, timeout=seconds))
 
 
 def empty_server(stage: Stage) -> SimServer | None:
@@ -44,18 +54,7 @@ def empty_server(stage: Stage) -> SimServer | None:
         if cluster.judge.roster.is_forgotten(server.id):
             cluster.renew(server)
             return server
-    return cluster.add_server() if len(cluster.servers) < _MOST_SERVERS else None
-
-
-def add(stage: Stage, leader: SimServer, server: SimServer, rng: Random) -> SimServer:
-    """With a vote, mostly."""
-    members = stage.cluster.judge.members
-    id, address, seconds = server.id, server.address, rng.choice([None, _patience(stage)])
-    if members.find(id) is None and rng.random() < 0.15:
-        stage.ask(leader, Kind.CHANGE, lambda raft: raft.add_nonvoter(id, address, timeout=seconds))
-    else:
-        stage.ask(leader, Kind.CHANGE, lambda raft: raft.add_voter(id, address, timeout=seconds))
-    return server
+    return stage.add_server() if len(cluster.servers) < _MOST_SERVERS else None
 
 
 def _take_vote(stage: Stage, leader: SimServer, rng: Random) -> SimServer:

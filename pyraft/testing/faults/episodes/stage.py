@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from ...cluster import SimCluster, SimServer
     from ...world.tasks import SimTask
 
+SOON = 0.05
+"""Virtual seconds in which a leader that is well does what it is asked for."""
+
 _ECHOED = AppendEntriesRequest | RequestVoteRequest | RequestPreVoteRequest | TimeoutNowRequest
 _ECHOES = 12
 _WRITES_WITHIN = 0.05  # virtual seconds
@@ -57,7 +60,7 @@ class Stage:
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
         self.aftermath = Aftermath(cluster)
-        self._lost: dict[SimServer, None] = {}
+        self._lost: dict[SimServer, Loss] = {}
         self._said: dict[tuple[str, str, type, bool], Any] = {}  # the latest request of each sort
         cluster.network.watchers.append(self)
 
@@ -124,20 +127,26 @@ class Stage:
         cluster = self.cluster
         if server in self._lost:
             return
-        self._lost[server] = None
+        self._lost[server] = how
         cluster.scheduler.note(server.id, how.value)
         if how in (Loss.KILLED, Loss.WITHOUT_POWER):
             cluster.crash(server, power_loss=how is Loss.WITHOUT_POWER)
         elif how is Loss.FROZEN:
             cluster.freeze(server)
-        else:
-            self._cut_links(server, hears=how is Loss.MUTE, speaks=how is Loss.DEAF)
+        self._cut_links()
 
-    def _cut_links(self, server: SimServer, hears: bool, speaks: bool) -> None:
+    def add_server(self) -> SimServer:
+        """One more, to whom those who are lost are lost as well."""
+        server = self.cluster.add_server()
+        self._cut_links()
+        return server
+
+    def _cut_links(self) -> None:
         cluster, everybody = self.cluster, self.cluster.servers.values()
-        inwards = [] if hears else links_between(cluster, everybody, [server])
-        outwards = [] if speaks else links_between(cluster, [server], everybody)
-        cluster.network.cut(server, inwards + outwards)
+        for server, how in self._lost.items():
+            inwards = links_between(cluster, everybody, [server]) if how in (Loss.CUT_OFF, Loss.DEAF) else []
+            outwards = links_between(cluster, [server], everybody) if how in (Loss.CUT_OFF, Loss.MUTE) else []
+            cluster.network.cut(server, inwards + outwards)
 
     def bring_back(self, server: SimServer) -> None:
         """However it was lost."""

@@ -1,314 +1,51 @@
-"""The stories that episodes are drawn from.  Each leaves its trouble for the fault to end."""
+"""Which story an episode tells.  Each leaves its trouble for the fault to end."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import replace
-from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
-from ....errors import CantBootstrapError
-from ...judges.question_watch import Kind
-from ..restore_faults import draw_state, restore
-from .deeds import (
-    add,
-    ask_for_no_change,
-    ask_for_present,
-    ask_for_snapshot,
-    change_members,
-    draw_deed,
-    empty_server,
-    hand_over,
-    submit,
-)
-from .stage import Loss, Stage
+from . import deaths, loads, losses
+from .stage import SOON, Stage
 
 if TYPE_CHECKING:
-    from ....futures import RaftFuture
-    from ....raft import Raft
     from ...cluster import SimServer
 
-Story = Callable[[Stage, Random], None]
+Story = Callable[[Stage, "SimServer", Random], None]
+"""Is given the leader."""
 
-_SOON = 0.05  # virtual seconds in which a leader that is well does what it is asked for
-_ELECTIONS = 6  # election timeouts that a story waits for a leader; whether one has to come, the judge says
-_LOSSES = (*Loss, Loss.WITHOUT_POWER, Loss.DEAF)
+STORIES: dict[Story, int] = {
+    losses.cut_short: 15,
+    losses.absence: 3,
+    deaths.interruption: 3,
+    deaths.newcomer: 1,
+    losses.grown_apart: 1,
+    loads.crowd: 3,
+    loads.flood: 1,
+    loads.backlog: 2,
+    loads.slow_followers: 1,
+    loads.restoration: 2,
+}
+"""How often each is drawn, beside the others."""
+
+BEGINNINGS = [deaths.bootstrap, deaths.arrival]
+"""For a cluster in which nothing has happened yet."""
 
 
-def draw_story(stage: Stage, rng: Random) -> Story:
-    """The beginning of the cluster while that may still be told, or any other."""
-    if not stage.cluster.judge.last_term and not stage.cluster.strikes[1:] and rng.random() < 0.5:
-        return rng.choice([_bootstrap, _arrival])
-    return partial(_with_leader, rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0])
-
-
-def _with_leader(story: Callable[[Stage, SimServer, Random], None], stage: Stage, rng: Random) -> None:
+def tell_one(stage: Stage, rng: Random) -> None:
+    """A beginning while there may still be one, or any story once there is a leader."""
+    cluster = stage.cluster
+    is_new = all(cluster.judge.seen(id).ballot.term <= 1 for id in cluster.servers)
+    if is_new and len(cluster.strikes) <= 1 and rng.random() < 0.5:
+        beginning = rng.choice(BEGINNINGS)
+        cluster.scheduler.note("episode", beginning.__name__)
+        beginning(stage, rng)
+        return
+    story = rng.choices(list(STORIES), list(STORIES.values()))[0]
     leader = stage.aftermath.check_leader(stage.well)
     if leader is not None:
-        stage.cluster.scheduler.note("episode", story.__name__.strip("_").replace("_", " "), leader.id)
-        stage.pause(rng.random() * _SOON)  # clients go on
+        cluster.scheduler.note("episode", story.__name__.replace("_", " "), leader.id)
+        stage.pause(rng.random() * SOON)  # clients go on
         if leader.is_serving:
             story(stage, leader, rng)
-
-
-# -- servers are lost ----------------------------------------------------------------------------------
-
-
-def _cut_short(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """What a leader was asked for gets to some of the others, and then one or two servers are lost."""
-    deed, raft = draw_deed(rng), leader.raft
-    members = raft._state.configurations.latest_index
-    if rng.random() < 0.2:
-        stage.stumble(leader, ["main", "fsm", "notify"], rng)
-    subject = deed(stage, leader, rng)
-    if deed is change_members and rng.random() < 0.8:  # else a new voter is still catching up
-        stage.wait(lambda: raft._state.configurations.latest_index != members, 4 * _SOON)
-    if deed is hand_over and rng.random() < 0.7:
-        watched = rng.choice([leader, subject])
-        seen = stage.cluster.judge.seen(watched.id)
-        stage.wait(partial(lambda role: seen.role is not role, seen.role), _SOON)
-    elif rng.random() < 0.8:
-        unreached = [one for one in stage.cluster.servers.values() if rng.random() < 0.5]
-        stage.keep_from(leader, unreached, is_answered=rng.random() < 0.5)
-    if rng.random() < 0.3:
-        stage.command(leader, 3)
-    stage.pause(rng.choice([0.0, 0.002, 0.008, 0.008]))
-    stage.lose(rng.choice([leader, leader, leader, subject]), rng.choice(_LOSSES))
-    stage.release()
-    if rng.random() < 0.25:
-        _lose_next_leader(stage, rng)
-    _go_on_without(stage, leader, rng)
-
-
-def _lose_next_leader(stage: Stage, rng: Random) -> None:
-    """As soon as it is elected, or a moment later."""
-    cluster, term = stage.cluster, stage.cluster.judge.last_term
-    if stage.wait(lambda: cluster.judge.last_term > term, _ELECTIONS * cluster.config.election_timeout):
-        stage.pause(rng.choice([0.0, 0.002, 0.008]))
-        stage.lose(cluster.servers[cluster.judge.known.leaders[cluster.judge.last_term]], rng.choice(_LOSSES))
-
-
-def _go_on_without(stage: Stage, former: SimServer, rng: Random) -> None:
-    """Judge those that are left; then ask ``former``, which may believe that it still leads."""
-    stage.cluster.clients_wait = True
-    if former not in stage.well() and rng.random() < 0.25:  # its own program goes on
-        stage.command(former, 30, apart=stage.cluster.config.leader_lease_timeout / 3)
-    leader = stage.aftermath.check_leader(stage.well)
-    stage.aftermath.check_answers()
-    then = rng.random()
-    if then < 0.25:
-        stage.aftermath.check_office(stage.well, partial(stage.echo, rng))
-    elif then < 0.4:
-        stage.aftermath.check_rest(stage.well)
-    elif then < 0.55 and leader is not None:
-        change_members(stage, leader, rng)
-        stage.pause(_SOON)
-    if former.is_frozen:
-        ask_for_no_change(stage, former, rng)
-    ask_for_present(stage, former)
-
-
-def _grown_apart(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """One follower has the latest entries, the others the latest term; it is back when as many go as may."""
-    cluster, others = stage.cluster, [one for one in stage.voters() if one is not leader]
-    if len(others) < 2:
-        return
-    away = rng.choice(others)
-    stage.hold_entries(but_for=away)
-    stage.keep_from(leader, [one for one in others if one is not away], is_answered=True)
-    stage.command(leader, 3)
-    stage.pause(0.01)
-    stage.lose(away, rng.choice(_LOSSES[:4]))
-    stage.release()
-    stage.hold_entries()
-    for _ in range(rng.randint(1, 3)):
-        term = cluster.judge.last_term
-        cluster.crash(leader)
-        cluster.revive(leader)
-        stage.wait(lambda: cluster.judge.last_term > term, _ELECTIONS * cluster.config.election_timeout)  # noqa: B023
-    others.remove(away)
-    for server in [leader, *rng.sample(others, len(others) // 2 - 1 if len(others) > 2 else 0)]:
-        stage.lose(server, rng.choice(_LOSSES))
-    stage.release()
-    stage.bring_back(away)
-    _go_on_without(stage, leader, rng)
-
-
-def _absence(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """A follower misses something, which the log may not hold any more when it is back."""
-    away = rng.choice(stage.followers(leader) or [leader])
-    if rng.random() < 0.3:
-        stage.command(leader, 3)
-        stage.pause(0.001)
-    stage.lose(away, rng.choice(_LOSSES))
-    rng.choice([submit, submit, hand_over])(stage, leader, rng)
-    stage.pause(_SOON)
-    _go_on_without(stage, away, rng)
-    if rng.random() < 0.6:
-        for server in stage.well():
-            ask_for_snapshot(stage, server)
-        stage.pause(2 * _SOON)
-    then = rng.random()
-    if then < 0.25:
-        _return_to_unreadable_snapshots(stage, away)
-    elif then < 0.65:
-        stage.bring_back(away)
-        stage.interrupt_again_and_again(away, rng)
-
-
-def _return_to_unreadable_snapshots(stage: Stage, away: SimServer) -> None:
-    """Whoever is to send one has to take another.  They can be read again before anybody starts from them."""
-    stage.aftermath.check_answers()
-    disks = [server.disk for server in stage.well()]
-    stage.bring_back(away)
-    for disk in disks:
-        disk.snapshots = [replace(stored, is_damaged=True) for stored in disk.snapshots]
-    stage.aftermath.check_rest(stage.well)
-    for disk in disks:
-        disk.snapshots = [replace(stored, is_damaged=False) for stored in disk.snapshots]
-
-
-def _interruption(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """A server dies in the middle of its part in what a leader was asked for, and is back at once."""
-    stage.cluster.clients_wait = True
-    subject = draw_deed(rng)(stage, leader, rng)
-    stage.interrupt_again_and_again(rng.choice([leader, subject, subject, subject]), rng)
-
-
-def _newcomer(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """A server with an empty disk dies again and again while it is added."""
-    stage.cluster.clients_wait = True
-    server = empty_server(stage)
-    if server is not None:
-        add(stage, leader, server, rng)
-        stage.interrupt_again_and_again(server, rng)
-
-
-def _bootstrap(stage: Stage, rng: Random) -> None:
-    """All disks are empty; a server that runs is given the list of members, and dies of it."""
-    cluster = stage.cluster
-    for server in cluster.servers.values():
-        cluster.renew(server)
-    server = rng.choice(stage.voters())
-
-    def ask(raft: Raft) -> None:
-        with suppress(CantBootstrapError):  # it got far enough the first time
-            raft.bootstrap_cluster(cluster.configuration).result()
-
-    cluster.scheduler.spawn(f"user-{server.id}-bootstrap", partial(ask, server.raft), server.group)
-    stage.interrupt(server, rng.randint(0, 1))
-    cluster.scheduler.spawn(f"user-{server.id}-bootstrap", partial(ask, server.raft), server.group).join()
-
-
-def _arrival(stage: Stage, rng: Random) -> None:
-    """All disks are empty, and all servers are started with the list of members; each dies as it begins."""
-    cluster = stage.cluster
-    for server in cluster.servers.values():
-        cluster.renew(server)
-        cluster.wipe(server)
-    step = rng.randint(0, 1)
-    deaths = [
-        cluster.scheduler.spawn("fault-arrival", partial(_arrive, stage, one, step)) for one in stage.voters()
-    ]
-    for death in deaths:
-        death.join()
-
-
-def _arrive(stage: Stage, server: SimServer, step: int) -> None:
-    stage.cluster.revive(server)
-    stage.interrupt(server, step)
-
-
-# -- nobody is lost ------------------------------------------------------------------------------------
-
-
-def _crowd(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """Readers of any patience, at a member that hears or applies late, while commands go on."""
-    cluster, server = stage.cluster, rng.choice([leader, rng.choice(stage.followers(leader) or [leader])])
-    server.fsm_delay = rng.choice([0.0, 0.005, 0.02])
-    late = rng.choice([0.0, 0.1, 0.2, 0.3]) * cluster.config.leader_lease_timeout
-    for follower in stage.followers(leader) if server is leader else [server]:
-        cluster.network.slow(leader.address, follower.address, late)
-    stage.stumble(server, ["main", "read", "call", "fsm"], rng)
-    stage.command(leader, 25, apart=0.004)
-    for _ in range(rng.randint(4, 16)):
-        seconds = rng.choice([None, 0.003, 0.003, 0.01, 0.05])
-        stage.ask(server, Kind.READ, partial(lambda seconds, raft: raft.read_index(seconds), seconds))
-        stage.pause(rng.expovariate(100.0))
-
-
-def _flood(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """More commands than a slow state machine leaves room for, and then none."""
-    stage.cluster.clients_wait = True
-    rng.choice([leader, *stage.voters()]).fsm_delay = rng.choice([0.0005, 0.002])
-    stage.command(leader, rng.randint(20, 70))
-    stage.pause(_SOON)
-
-
-def _backlog(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """A state machine is far behind while its server comes to lead, is asked for snapshots, and hands over."""
-    cluster, slow = stage.cluster, rng.choice(stage.voters())
-    slow.fsm_delay = rng.choice([0.003, 0.01])
-    if slow is not leader and rng.random() < 0.5:
-        cluster.restart(slow)  # it reads its backlog from the store
-    stage.command(leader, rng.choice([0, 20]))
-    for _ in range(rng.randint(3, 6)):
-        now = cluster.current_leader()
-        if now is not None:
-            stage.command(now, rng.choice([2, 8]))
-            stage.pause(0.005)
-            target = rng.choice(stage.voters()) if now is slow else slow
-            stage.ask(now, Kind.TRANSFER, partial(_transfer, target.id), target.id)
-        if rng.random() < 0.4:
-            ask_for_snapshot(stage, slow)
-        stage.pause(rng.uniform(0.01, 0.03))
-
-
-def _transfer(target: str, raft: Raft) -> RaftFuture[None]:
-    return raft.leadership_transfer(target)
-
-
-def _slow_followers(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """Entries take longer than the leader's lease to be stored, and heartbeats are answered at once."""
-    cluster, seconds = stage.cluster, 1.2 * stage.cluster.config.leader_lease_timeout
-
-    def disturb() -> None:
-        now = cluster.current_leader()
-        if now is not None:
-            for follower in stage.followers(now):
-                cluster.slow_disk(follower, seconds, lasting=2 * cluster.config.election_timeout)
-            stage.command(now, 10, apart=0.02)
-
-    cluster.clients_wait = True
-    stage.aftermath.check_office(stage.well, disturb)
-
-
-def _restoration(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """The state is replaced while commands are committed."""
-    cluster = stage.cluster
-    state = draw_state(cluster, leader, rng, f"restored.{len(cluster.strikes)}")
-    if state is None:
-        return
-    leader.fsm_delay = rng.choice([0.0, 0.002])
-    for follower in stage.followers(leader):
-        cluster.network.slow(follower.address, leader.address, rng.choice([0.005, 0.01, 0.015]))
-    stage.command(leader, 10, apart=0.002)
-    stage.pause(rng.random() * 0.01)
-    stage.stumble(leader, ["snap", "snap", "fsm", "main"], rng)
-    restore(cluster, leader, state, read_takes=rng.choice([0.0, 0.001]), as_backup=rng.random() < 0.5)
-
-
-_WEIGHTS: dict[Callable[[Stage, SimServer, Random], None], int] = {
-    _cut_short: 15,
-    _absence: 3,
-    _interruption: 3,
-    _newcomer: 1,
-    _grown_apart: 1,
-    _crowd: 3,
-    _flood: 1,
-    _backlog: 2,
-    _slow_followers: 1,
-    _restoration: 2,
-}
