@@ -347,12 +347,17 @@ def draw_scenario(seed: int, servers: int | None = None, seconds: float = 30.0) 
         policy_parameters=policy.parameters,
         preempt_lines=lines,
     )
-    episodes = Random(f"scenario/{seed}/episodes")
-    return _with_episodes(scenario, episodes) if episodes.random() < _EPISODES else scenario
+    return with_episodes(scenario, _EPISODES)
 
 
-def _with_episodes(scenario: Scenario, rng: Random) -> Scenario:
-    """Short timeouts, so that many fit into the run; short logs, so that new members soon have them."""
+def with_episodes(scenario: Scenario, probability: float = 1.0) -> Scenario:
+    """``scenario``; with that probability it has episodes in place of its faults.
+
+    Timeouts are short then, so that many fit into the run, and so are logs, so that new members soon have them.
+    """
+    rng = Random(f"scenario/{scenario.seed}/episodes")
+    if rng.random() >= probability:
+        return scenario
     config = {
         **scenario.config,
         "heartbeat_timeout": 0.1,

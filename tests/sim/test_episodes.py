@@ -17,6 +17,7 @@ from pyraft.core.threads.replicator import Replicator
 from pyraft.errors import ConfigError
 from pyraft.log import Log, LogType
 from pyraft.testing import SimCluster, Violation
+from pyraft.testing.campaign.options import Options
 from pyraft.testing.faults import Crash
 from pyraft.testing.faults.episodes import Episodes, deeds, stories
 from pyraft.testing.faults.episodes.stage import Loss, Stage
@@ -68,6 +69,13 @@ def test_some_seeds_have_episodes_and_no_other_fault():
     kinds = [[fault.kind for fault in draw_scenario(seed).faults] for seed in range(200)]
 
     assert 30 < kinds.count(["episodes"]) == sum("episodes" in some for some in kinds) < 70
+
+
+def test_a_command_line_that_asks_for_them_gets_what_such_seeds_have():
+    asked = Options(faults=("episodes",))
+
+    assert asked.scenario(2) == draw_scenario(2)
+    assert asked.scenario(1).faults == draw_scenario(2).faults != draw_scenario(1).faults
 
 
 def test_they_are_refused_beside_another_fault():

@@ -9,8 +9,17 @@ from random import Random
 from typing import Any
 
 from ...errors import ConfigError
+from ..faults.episodes import Episodes
 from ..faults.fault_mix import KINDS
-from ..scenario import KIND_OF, OF_SHORT_COMMANDS, ClientSpec, FaultSpec, Scenario, draw_scenario
+from ..scenario import (
+    KIND_OF,
+    OF_SHORT_COMMANDS,
+    ClientSpec,
+    FaultSpec,
+    Scenario,
+    draw_scenario,
+    with_episodes,
+)
 
 _LASTING = [0.1, 0.5, 2.0, 5.0]
 
@@ -41,10 +50,13 @@ class Options:
             ConfigError: something cannot be.
         """
         drawn = draw_scenario(seed, self.servers, self.seconds)
+        has_episodes = self.faults == (Episodes.name,)
+        if has_episodes:
+            drawn = with_episodes(drawn)
         changes: dict[str, Any] = {"fsm": self.fsm}
         if self.clients is not None or self.rate is not None:
             changes["clients"] = self._clients(drawn)
-        if self.faults is not None:
+        if self.faults is not None and not has_episodes:
             changes["faults"] = _faults(self.faults, seed)
         if self.fsm:  # its commands may be longer
             changes["config"] = {
