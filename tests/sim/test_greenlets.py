@@ -59,6 +59,27 @@ def test_servers_with_a_users_state_machine_share_nothing_that_is_local_to_threa
         assert cluster.apply(encode_command("b", ("get",))) == 1
 
 
+@pytest.mark.parametrize("preempt_lines", [0.0, 0.01])
+def test_tasks_that_begin_one_after_the_other_have_the_whole_depth_of_recursion(preempt_lines):
+    def depth(so_far=0):
+        try:
+            return depth(so_far + 1)
+        except RecursionError:
+            return so_far
+
+    def begin(more):
+        if more:
+            cluster.scheduler.spawn("next", lambda: begin(more - 1)).join()
+        else:
+            depths.append(depth())
+
+    depths = []
+    with SimCluster(1, 1, preempt_lines=preempt_lines) as cluster:
+        cluster.scheduler.spawn("first", lambda: begin(300)).join()
+
+    assert depths[0] > sys.getrecursionlimit() - 50
+
+
 def test_two_clusters_take_turns():
     with SimCluster(3, 1) as one, SimCluster(3, 1) as other:
         for _ in range(5):

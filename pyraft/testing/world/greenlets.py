@@ -108,10 +108,21 @@ class _Carrier:
             if self._is_over:
                 break
             watch_thread(self)
-            turn = self._scheduler.current.baton.switch()
+            turn = self._let_run(self._scheduler.current.baton)
             unwatch_thread()
         while self.idle:
             self.idle.pop().baton.switch()  # without a task it ends
+
+    @staticmethod
+    def _let_run(baton: Any) -> DriverTurn | None:
+        """Until it is the driver's turn; None if a task that was given up has ended.
+
+        Every greenlet begins from here, for it begins at the depth of recursion of whoever starts it.
+        """
+        while baton is not None and type(baton) is not DriverTurn:
+            baton = baton.switch()
+        turn: DriverTurn | None = baton
+        return turn
 
 
 class _GreenWorker:
@@ -123,7 +134,7 @@ class _GreenWorker:
         self._carrier = carrier
 
     def hand_over(self, baton: Any) -> None:
-        if type(baton) is DriverTurn:
+        if type(baton) is DriverTurn or not baton:  # false before it has begun
             self._carrier.home.switch(baton)
         else:
             baton.switch()
@@ -154,7 +165,7 @@ class _TracedWorker(_GreenWorker):
         tracer = sys.gettrace()
         if tracer is not None:
             sys.settrace(None)
-        if type(baton) is DriverTurn:
+        if type(baton) is DriverTurn or not baton:
             sys.call_tracing(self._carrier.home.switch, (baton,))
         else:
             sys.call_tracing(baton.switch, ())
