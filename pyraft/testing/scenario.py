@@ -29,7 +29,7 @@ from ..fsm import FSM
 from .campaign.arguments import check_fsm_factory, check_probability
 from .campaign.recorder import Recorder
 from .cluster import SimCluster
-from .faults.basic import Fault, check_go_together
+from .faults.basic import Fault
 from .faults.episodes import Episodes
 from .faults.fault_mix import (
     APART,
@@ -163,7 +163,6 @@ class Scenario:
         for first, end in self.calm:
             _check_count("calm: from", first, 0, None)
             _check_count("calm: to", end, first, None)
-        check_go_together([KIND_OF[fault.kind] for fault in self.faults])
         self.make_config()
         self.make_limits()
         self.make_policy()
@@ -183,6 +182,14 @@ class Scenario:
                 raise ConfigError(f"limits: there is no {name!r}: there are {', '.join(Limits._fields)}")
             _check_count(f"limits: {name}", value, 0, None)
         return Limits(**self.limits)
+
+    def make_faults(self) -> list[Fault]:
+        """The faults, fresh.  One that goes alone does not strike where others were put beside it."""
+        faults = [spec.make() for spec in self.faults]
+        for fault in faults:
+            if fault.goes_alone and len(faults) > 1:
+                fault.only = ()
+        return faults
 
     def make_policy(self) -> Policy:
         """The schedule's policy, fresh."""
@@ -293,11 +300,14 @@ def _draw_limits(rng: Random) -> dict[str, int]:
     return {name: rng.choice(values) for name, values in few.items() if rng.random() < 0.7}
 
 
-def draw_scenario(seed: int, servers: int | None = None, seconds: float = 30.0) -> Scenario:
+def draw_scenario(
+    seed: int, servers: int | None = None, seconds: float = 30.0, episodes: float = _EPISODES
+) -> Scenario:
     """What the seed says: how many servers, their settings, faults, clients and the schedule's policy.
 
     Args:
         servers: how many, whatever the seed says.
+        episodes: the probability that it has those in place of other faults.
     """
     if not _is_count(seed):
         raise ConfigError(f"seed={seed!r} is not a whole number")
@@ -347,10 +357,10 @@ def draw_scenario(seed: int, servers: int | None = None, seconds: float = 30.0) 
         policy_parameters=policy.parameters,
         preempt_lines=lines,
     )
-    return with_episodes(scenario, _EPISODES)
+    return _with_episodes(scenario, episodes)
 
 
-def with_episodes(scenario: Scenario, probability: float = 1.0) -> Scenario:
+def _with_episodes(scenario: Scenario, probability: float) -> Scenario:
     """``scenario``; with that probability it has episodes in place of its faults.
 
     Timeouts are short then, so that many fit into the run, and so are logs, so that new members soon have them.
@@ -464,7 +474,7 @@ def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) 
         scenario.seed,
         fsm,
         scenario.make_config(),
-        [spec.make() for spec in scenario.faults],
+        scenario.make_faults(),
         policy=scenario.make_policy(),
         preempt_lines=scenario.preempt_lines,
         recorder=recorder,

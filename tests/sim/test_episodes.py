@@ -23,7 +23,7 @@ from pyraft.testing.faults.episodes import Episodes, deeds, stories
 from pyraft.testing.faults.episodes.stage import Loss, Stage
 from pyraft.testing.judges.electable import can_elect
 from pyraft.testing.judges.seen import Seen
-from pyraft.testing.scenario import FaultSpec, Scenario, draw_scenario, run_scenario
+from pyraft.testing.scenario import FaultSpec, draw_scenario, run_scenario
 from tests.compiled_core import replaces_a_part
 
 QUICK = Config(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.05, trailing_logs=3)
@@ -82,7 +82,48 @@ def test_they_are_refused_beside_another_fault():
     with pytest.raises(ConfigError, match="'episodes' is judged as if nothing else went wrong"):
         SimCluster(3, 1, faults=[Crash(), Episodes()])
     with pytest.raises(ConfigError, match="give it a run of its own"):
-        Scenario(1, faults=(FaultSpec("episodes"), FaultSpec("crash")))
+        Options(faults=("episodes", "crash")).scenario(1)
+
+
+def test_a_program_may_put_a_fault_beside_those_of_any_seed():
+    drawn = draw_scenario(2, servers=3, seconds=1.0)
+
+    result = run_scenario(replace(drawn, faults=(*drawn.faults, FaultSpec("crash", 0.2, 0.1))))
+
+    assert result.failure is None
+    assert {number for number, _ in result.strikes} == {1}
+
+
+def test_a_command_line_that_names_other_faults_gets_none_of_their_settings():
+    assert Options(faults=("crash",)).scenario(2).clients == draw_scenario(2, episodes=0).clients
+
+
+def test_the_fault_may_be_used_again_after_a_run_that_ended_in_the_middle_of_one():
+    fault = Episodes(0.03, 0.001)
+    with SimCluster(3, 1, config=QUICK, faults=[fault]) as cluster:
+        cluster.run_until(lambda: cluster.clients_wait)
+
+    with SimCluster(3, 1, config=QUICK, faults=[fault]) as cluster:
+        cluster.stop_faults()
+
+        assert cluster.now < 0.01
+
+
+def test_servers_with_long_timeouts_are_given_more_time():
+    slow = Config(heartbeat_timeout=10, election_timeout=10, leader_lease_timeout=5)
+
+    def story(stage, first):
+        server = deeds.empty_server(stage)
+        stage.lose(server, Loss.CUT_OFF)
+        deeds.add_voter(stage, first, server)
+        stage.pause(0.01)
+        stage.aftermath.check_rest(stage.well)
+        waited.append(stage.cluster.now)
+
+    waited = []
+    play(story, config=slow)
+
+    assert waited[0] > 100
 
 
 def test_clients_begin_nothing_while_they_wait():

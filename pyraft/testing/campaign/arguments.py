@@ -114,7 +114,7 @@ def _check_faults(faults: Any) -> None:
             raise ConfigError(
                 f"{fault!r} is not a Fault: use instances of the classes in pyraft.testing.faults"
             )
-    check_go_together([type(fault) for fault in faults or ()])
+    check_go_together([type(fault) for fault in faults or () if fault.only != ()])
 
 
 def check_fsm_factory(fsm: Any) -> None:

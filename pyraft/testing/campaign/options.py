@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 from ...errors import ConfigError
+from ..faults.basic import check_go_together
 from ..faults.episodes import Episodes
 from ..faults.fault_mix import KINDS
 from ..scenario import (
@@ -18,7 +19,6 @@ from ..scenario import (
     FaultSpec,
     Scenario,
     draw_scenario,
-    with_episodes,
 )
 
 _LASTING = [0.1, 0.5, 2.0, 5.0]
@@ -49,15 +49,17 @@ class Options:
         Raises:
             ConfigError: something cannot be.
         """
-        drawn = draw_scenario(seed, self.servers, self.seconds)
         has_episodes = self.faults == (Episodes.name,)
-        if has_episodes:
-            drawn = with_episodes(drawn)
+        if self.faults is None:
+            drawn = draw_scenario(seed, self.servers, self.seconds)
+        else:
+            drawn = draw_scenario(seed, self.servers, self.seconds, episodes=float(has_episodes))
         changes: dict[str, Any] = {"fsm": self.fsm}
         if self.clients is not None or self.rate is not None:
             changes["clients"] = self._clients(drawn)
         if self.faults is not None and not has_episodes:
             changes["faults"] = _faults(self.faults, seed)
+            check_go_together([KIND_OF[fault.kind] for fault in changes["faults"]])
         if self.fsm:  # its commands may be longer
             changes["config"] = {
                 name: value for name, value in drawn.config.items() if name not in OF_SHORT_COMMANDS

@@ -22,7 +22,7 @@ _ELECTIONS = 40
 _ELECTIONS_WITHOUT_PRE_VOTE = 250
 """A voter that does not know the only one who can win keeps voting for itself; it is overtaken one time in ten."""
 _ANSWERS_WITHIN = 15  # election timeouts; a new voter that is silent is given up after 10
-_RESTS_WITHIN = 15.0  # virtual seconds; entries may go, and come, one at a time
+_RESTS_WITHIN = 15.0  # virtual seconds more than for answers; entries may go, and come, one at a time
 _LEADERS = 4  # that may come and go before one stays: a voter may have taken a later term just before
 
 
@@ -69,7 +69,7 @@ class Aftermath:
                 if server.is_serving and not server.is_frozen:
                     yield from self._at_rest.unanswered(server)
 
-        self._await("I11", missing, _ANSWERS_WITHIN * self._cluster.config.election_timeout)
+        self._await("I11", missing, self._time_to_answer)
 
     def check_start(self, server: SimServer) -> None:
         """A start finishes by itself what a crash has cut short; the server has heard nobody since."""
@@ -92,8 +92,13 @@ class Aftermath:
                     yield from self._at_rest.wrong_with(server)
 
         self.check_leader(well)
-        self._await("rest", missing, _RESTS_WITHIN)
+        self._await("rest", missing, _RESTS_WITHIN + self._time_to_answer)
         return self._leader_among(well())
+
+    @property
+    def _time_to_answer(self) -> float:
+        config = self._cluster.config
+        return _ANSWERS_WITHIN * max(config.election_timeout, 2 * config.commit_timeout)
 
     def _leader_among(self, servers: list[SimServer]) -> SimServer | None:
         """The one that leads most of its voters among ``servers``, and has committed all."""

@@ -451,7 +451,7 @@ class Judge:
 
     def _is_about_former_leader(self, text: str) -> bool:
         """To those who have forgotten it, a leader that was removed and speaks late is like another cluster's."""
-        return any(text.startswith(f"refused a leader: {id} at ") for id in self.known.leaders.values())
+        return any(text.startswith(f"refused a leader: {id} at ") for id in self.member_watch.ever_removed)
 
     def broken(self, promise: str, what: str) -> None:
         """A promise does not hold: end the simulation."""

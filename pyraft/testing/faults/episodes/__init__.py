@@ -25,22 +25,23 @@ class Episodes(Fault):
 
     name = "episodes"
     goes_alone = True
-    _is_playing = False
+    _plays_in: SimCluster | None = None
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         self._stage = Stage(cluster)
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._is_playing = True
+        self._plays_in = cluster
         cluster.judge.timekeeper.is_strict = cluster.scheduler.lines is None
         tell_one(self._stage, rng)
         self._stage.bring_all_back()
         self._stage.aftermath.check_leader(self._stage.well, are_all=True)
         self._stage.aftermath.check_rest(self._stage.well)
         self._stage.aftermath.check_answers()
-        self._is_playing = cluster.clients_wait = cluster.judge.timekeeper.is_strict = False
+        cluster.clients_wait = cluster.judge.timekeeper.is_strict = False
+        self._plays_in = None
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         """An episode that has begun is played to its end, or a server that hangs would not be found."""
-        if self._is_playing:
-            cluster.scheduler.wait_until(lambda: not self._is_playing)
+        if self._plays_in is cluster:
+            cluster.scheduler.wait_until(lambda: self._plays_in is None)
