@@ -47,10 +47,12 @@ class Aftermath:
         self._await("I14", missing, elections * cluster.config.election_timeout)
         return self._leader_among(well())
 
-    def check_office(self, well: Callable[[], list[SimServer]], disturb: Callable[[], None]) -> None:
+    def check_office(
+        self, well: Callable[[], list[SimServer]], disturb: Callable[[], None], leaders: int = _LEADERS
+    ) -> None:
         """A leader whom a majority answers stays, whatever the others say, and whatever ``disturb`` sends."""
         cluster = self._cluster
-        for _ in range(_LEADERS):
+        for _ in range(leaders):
             leader = self.check_leader(well)
             if leader is None:
                 return
@@ -59,7 +61,7 @@ class Aftermath:
             cluster.scheduler.sleep(2.5 * cluster.config.election_timeout)  # whoever stands does so again
             if raft.term == term and raft.state is RaftState.LEADER:
                 return
-        self._fail("office", f"a majority is well, and of its {_LEADERS} leaders in a row none stayed")
+        self._fail("office", f"a majority is well, and none stayed of its leaders: {leaders} in a row")
 
     def check_answers(self) -> None:
         """Every server that runs answers what it was asked, whomever it reaches."""

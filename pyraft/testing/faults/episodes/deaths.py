@@ -8,11 +8,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from ....errors import CantBootstrapError
-from .deeds import (
-    add_voter,
-    draw_deed,
-    empty_server,
-)
+from .deeds import add_voter, draw_deed, empty_server
 from .stage import Stage
 
 if TYPE_CHECKING:

@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING
 
 from ...judges.question_watch import Kind
 from ..restore_faults import draw_state, restore
-from .deeds import (
-    ask_for_snapshot,
-)
+from .deeds import ask_for_snapshot, draw_deed
 from .stage import SOON, Stage
 
 if TYPE_CHECKING:
@@ -22,14 +20,18 @@ if TYPE_CHECKING:
 def crowd(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Readers of any patience, at a member that hears or applies late, while commands go on."""
     cluster, server = stage.cluster, rng.choice([leader, rng.choice(stage.followers(leader) or [leader])])
-    server.fsm_delay = rng.choice([0.0, 0.005, 0.02])
+    server.fsm_delay = rng.choice([0.0, 0.01, 0.02])
     late = rng.choice([0.0, 0.1, 0.2, 0.3]) * cluster.config.leader_lease_timeout
     for follower in stage.followers(leader) if server is leader else [server]:
         cluster.network.slow(leader.address, follower.address, late)
     stage.stumble(server, ["main", "read", "call", "fsm"], rng)
+    if (
+        server is not leader and rng.random() < 0.5
+    ):  # so that it knows read indexes before it has their entries
+        cluster.slow_disk(server, 0.03, lasting=0.1)
     stage.command(leader, 25, apart=0.004)
     for _ in range(rng.randint(4, 16)):
-        seconds = rng.choice([None, 0.003, 0.003, 0.01, 0.05])
+        seconds = rng.choice([None, None, 0.003, 0.003, 0.01, 0.05])
         stage.ask(server, Kind.READ, partial(lambda seconds, raft: raft.read_index(seconds), seconds))
         stage.pause(rng.expovariate(100.0))
 
@@ -77,7 +79,15 @@ def slow_followers(stage: Stage, leader: SimServer, rng: Random) -> None:
             stage.command(now, 10, apart=0.02)
 
     cluster.clients_wait = True
-    stage.aftermath.check_office(stage.well, disturb)
+    stage.aftermath.check_office(stage.well, disturb, leaders=1 if cluster.judge.timekeeper.is_strict else 4)
+
+
+def stalled_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
+    """One write of the leader's takes so long that another should lead."""
+    seconds = 3 * stage.cluster.config.election_timeout
+    stage.cluster.slow_disk(leader, seconds, lasting=0.01)
+    draw_deed(rng)(stage, leader, rng)
+    stage.pause(seconds)
 
 
 def restoration(stage: Stage, leader: SimServer, rng: Random) -> None:

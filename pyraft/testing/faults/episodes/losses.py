@@ -112,6 +112,7 @@ def absence(stage: Stage, leader: SimServer, rng: Random) -> None:
     if rng.random() < 0.3:
         stage.command(leader, 3)
         stage.pause(0.001)
+    away.fsm_delay = rng.choice([0.0, 0.01])
     stage.lose(away, rng.choice(_LOSSES))
     rng.choice([submit, submit, hand_over])(stage, leader, rng)
     stage.pause(SOON)

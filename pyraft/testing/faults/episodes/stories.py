@@ -19,12 +19,13 @@ STORIES: dict[Story, int] = {
     losses.cut_short: 15,
     losses.absence: 3,
     deaths.interruption: 3,
-    deaths.newcomer: 1,
+    deaths.newcomer: 2,
     losses.grown_apart: 1,
     loads.crowd: 3,
     loads.flood: 1,
     loads.backlog: 2,
     loads.slow_followers: 1,
+    loads.stalled_disk: 1,
     loads.restoration: 2,
 }
 """How often each is drawn, beside the others."""
