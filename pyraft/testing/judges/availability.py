@@ -75,6 +75,8 @@ class Availability:
         cluster, network = self._cluster, self._cluster.network.conditions
         if cluster.is_recovering or network.loss or network.lateness or network.jitter > _USUAL_JITTER:
             return frozenset()
+        if cluster.network.has_dead_snapshots:
+            return frozenset()  # its receiver may be needed, and its sender cannot know yet
         if cluster.scheduler.rules != sum(server.is_frozen for server in cluster.servers.values()):
             return frozenset()  # some threads are kept from running, or will be once they are there
         well = [server for server in cluster.servers.values() if self._is_well(server)]
