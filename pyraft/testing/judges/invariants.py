@@ -69,6 +69,7 @@ crash_windows.py.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import wraps
 from math import inf
@@ -117,6 +118,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
+_REFUSED_LEADER = re.compile(
+    r"refused a leader: (?P<whom>\S+) at \S+ is no member of the cluster of (?P<by>[^,]+),"
+)
 _WAKES_WITHIN = 0.5  # virtual seconds from a future's end until its waiter runs
 
 
@@ -446,12 +450,16 @@ class Judge:
 
     def logged_error(self, text: str) -> None:
         """pyraft says that something went wrong."""
-        if not self.strangers.expects(text) and not self._is_about_former_leader(text):
+        if not self.strangers.expects(text) and not self._is_about_unknown_leader(text):
             self.broken("log", f"an error was logged: {text}")
 
-    def _is_about_former_leader(self, text: str) -> bool:
-        """To those who have forgotten it, a leader that was removed and speaks late is like another cluster's."""
-        return any(text.startswith(f"refused a leader: {id} at ") for id in self.member_watch.ever_removed)
+    def _is_about_unknown_leader(self, text: str) -> bool:
+        """To who hears another leader, one that its own log does not name is like another cluster's.
+
+        It may have been removed and speak late, or have been added without the other's knowledge.
+        """
+        found = _REFUSED_LEADER.match(text)
+        return found is not None and self.seen(found["by"]).disk.members.find(found["whom"]) is None
 
     def broken(self, promise: str, what: str) -> None:
         """A promise does not hold: end the simulation."""

@@ -20,7 +20,6 @@ class MemberWatch:
     Attributes:
         members: that configuration.
         index: of its entry, 0 before the bootstrap's is committed.
-        ever_removed: who was, also if it is a member again.
         before: for the index of each committed configuration, that of the one before it.
     """
 
@@ -33,7 +32,6 @@ class MemberWatch:
         self._broken = broken
         self._reached = reached
         self.before: dict[int, int] = {}
-        self.ever_removed: list[str] = []
         self._gone: dict[str, None] = {}  # who was removed, and is no member now
 
     def stored(self, server: str, seen: Seen, log: Log, committed: list[Log]) -> list[Server]:
@@ -101,7 +99,6 @@ class MemberWatch:
             now = after.find(server.id)
             if now is None:
                 self._gone[server.id] = None
-                self.ever_removed.append(server.id)
                 self._reached("leader removed itself" if server.id == leader else "server removed")
             elif now.address != server.address:
                 self._reached("address changed")
