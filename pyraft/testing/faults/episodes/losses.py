@@ -7,6 +7,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
+from ...judges.electable import can_elect
 from .deeds import (
     ask_for_no_change,
     ask_for_present,
@@ -27,7 +28,7 @@ _SILENT = (Loss.KILLED, Loss.WITHOUT_POWER, Loss.FROZEN, Loss.CUT_OFF)
 
 
 def cut_short(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """What a leader was asked for gets to some of the others, and then one or two servers are lost."""
+    """What a leader was asked for gets to some of the others, and then servers are lost."""
     deed, raft = draw_deed(rng), leader.raft
     members = raft._state.configurations.latest_index
     if rng.random() < 0.2:
@@ -41,15 +42,27 @@ def cut_short(stage: Stage, leader: SimServer, rng: Random) -> None:
         stage.wait(partial(lambda role: seen.role is not role, seen.role), SOON)
     elif rng.random() < 0.8:
         unreached = [one for one in stage.cluster.servers.values() if rng.random() < 0.5]
+        if rng.random() < 0.35:
+            unreached = [one for one in stage.cluster.servers.values() if one is not subject]
         stage.keep_from(leader, unreached, is_answered=rng.random() < 0.5)
     if rng.random() < 0.3:
         stage.command(leader, 3)
     stage.pause(rng.choice([0.0, 0.002, 0.008, 0.008]))
     stage.lose(rng.choice([leader, leader, leader, subject]), rng.choice(_LOSSES))
+    if rng.random() < 0.4:
+        _lose_all_that_may_go(stage, rng)
     stage.release()
     if rng.random() < 0.25:
         _lose_next_leader(stage, rng)
     _go_on_without(stage, leader, rng)
+
+
+def _lose_all_that_may_go(stage: Stage, rng: Random) -> None:
+    """Those who are left can just elect a leader, so that none of them may refuse."""
+    well, judge = stage.well(), stage.cluster.judge
+    for server in rng.sample(well, len(well)):
+        if can_elect({one.id: judge.seen(one.id) for one in stage.well() if one is not server}):
+            stage.lose(server, rng.choice(_SILENT))
 
 
 def _lose_next_leader(stage: Stage, rng: Random) -> None:
