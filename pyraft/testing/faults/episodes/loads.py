@@ -98,7 +98,9 @@ def restoration(stage: Stage, leader: SimServer, rng: Random) -> None:
         return
     leader.fsm_delay = rng.choice([0.0, 0.002])
     for follower in stage.followers(leader):
-        cluster.network.slow(follower.address, leader.address, rng.choice([0.005, 0.01, 0.015]))
+        # Far from the end of its lease: a leader that is lost with its restore needs a new disk.
+        late = rng.choice([0.05, 0.1, 0.1]) * cluster.config.leader_lease_timeout
+        cluster.network.slow(follower.address, leader.address, late)
     stage.command(leader, 10, apart=0.002)
     stage.pause(rng.random() * 0.01)
     stage.stumble(leader, ["snap", "snap", "fsm", "main"], rng)
