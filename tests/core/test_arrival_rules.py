@@ -11,8 +11,10 @@ from pyraft.core.rules.membership import (
     Standing,
     ballot_on_arrival,
     ballot_on_refusal,
+    has_all_that_is_left,
     is_grown_up,
     voters_to_hear,
+    waits_for_an_index,
 )
 
 SIZES = range(1, 8)
@@ -138,6 +140,42 @@ def test_who_came_to_be_added_may_stand_where_it_would_vote_for_others(last, gro
 
     assert newborn.may_vote_for(last) is grown_up
     assert is_grown_up(newborn, committed=LogPosition(1, 1), last=last) is grown_up
+
+
+@pytest.mark.parametrize(
+    ("ballot", "committed", "waits"),
+    [
+        pytest.param(
+            Ballot(4, "s1", Newborn(4, 40)), LogPosition(4, 12), True, id="an entry of its term is here"
+        ),
+        pytest.param(Ballot(4, "s1", Newborn(4, 40)), LogPosition(3, 11), False, id="none is yet"),
+        pytest.param(Ballot(5, None, Newborn(4, 40)), LogPosition(4, 12), False, id="a later term has begun"),
+        pytest.param(
+            Ballot(4, "s1", Newborn(4, UNKNOWN_TARGET)), LogPosition(4, 12), False, id="Go cannot say"
+        ),
+        pytest.param(
+            Ballot(4, None, Newborn(4, 40, LogPosition(4, 40))), LogPosition(4, 12), False, id="it joins"
+        ),
+        pytest.param(Ballot(4), LogPosition(4, 12), False, id="it votes"),
+    ],
+)
+def test_when_it_asks_again(ballot, committed, waits):
+    assert waits_for_an_index(ballot, committed) is waits
+
+
+@pytest.mark.parametrize(
+    ("other", "has_all"),
+    [
+        (Standing(4, 12), True),
+        (Standing(3, 9), True),
+        (Standing(4, 13), False),
+        (Standing(5, 12), False),
+        (Standing(4, None), False),
+    ],
+    ids=["as far", "behind", "one more", "a later term", "cannot say"],
+)
+def test_what_it_must_hear_then(other, has_all):
+    assert has_all_that_is_left(LogPosition(4, 12), [Standing(4, 12), other]) is has_all
 
 
 NEW = Ballot(3, "s2")

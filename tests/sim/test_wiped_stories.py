@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from pyraft.config import Config
 from pyraft.testing import SimCluster
 from pyraft.testing.faults.plots import leads
@@ -89,3 +91,64 @@ def test_a_wiped_server_does_not_vote_before_it_has_what_an_unknown_leader_count
         cluster.apply(encode_command("x", ("put", "2")))
         cluster.run_until(lambda: all(s.fsm.data == {"x": "2"} for s in everybody))
         assert cluster.judge.seen(wiped.id).ballot.newborn is None
+
+
+def wipe_beside_a_longer_log(story):
+    """The wiped server hears of entries of a former leader that are never committed; then nothing is written."""
+    cluster, former = story.cluster, story.cluster.leader()
+    others = [server for server in cluster.servers.values() if server is not former]
+    story.connect(others)
+    for number in range(5):
+        former.raft.apply(encode_command(f"lost.{number}", ("put", "1")))
+    story.until(lambda: any(leads(server) for server in others))
+    leader, wiped = sorted(others, key=leads, reverse=True)
+    story.until(lambda: wiped.raft.commit_index == leader.raft.last_index)
+
+    story.connect((wiped, leader), (wiped, former))
+    cluster.wipe(wiped)
+    cluster.restart(wiped)
+    story.until(lambda: wiped.raft.commit_index == leader.raft.last_index)
+    assert cluster.judge.seen(wiped.id).ballot.newborn.target > leader.raft.last_index
+    return former, leader, wiped
+
+
+def test_a_wiped_server_does_not_wait_for_entries_that_nobody_has_any_more():
+    with SimCluster(3, 1, config=ONE_BY_ONE) as cluster:
+        story = Story(cluster)
+        _, leader, wiped = wipe_beside_a_longer_log(story)
+        last = leader.raft.last_index
+
+        cluster.network.mend(story)
+        story.until(lambda: cluster.judge.holds_its_past(wiped))
+
+        assert leader.raft.last_index == last
+        cluster.crash(leader)
+        cluster.apply(encode_command("x", ("put", "1")))
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_it_waits_for_them_while_who_had_them_is_silent_or_has_them_still(is_silent):
+    with SimCluster(3, 1, config=ONE_BY_ONE) as cluster:
+        story = Story(cluster)
+        former, leader, wiped = wipe_beside_a_longer_log(story)
+
+        if is_silent:
+            story.connect((wiped, leader))
+        cluster.run(10)
+
+        assert leads(leader) and former.disk.last_index > leader.disk.last_index
+        assert not cluster.judge.holds_its_past(wiped)
+
+
+def test_it_asks_nobody_again_once_it_votes():
+    with SimCluster(3, 1, config=ONE_BY_ONE) as cluster:
+        story = Story(cluster)
+        _, _, wiped = wipe_beside_a_longer_log(story)
+        cluster.network.mend(story)
+        story.until(lambda: cluster.judge.holds_its_past(wiped))
+        cluster.run(1)
+
+        def is_asking():
+            return any("-ask-" in task.name for task in cluster.scheduler.tasks(wiped.group))
+
+        assert not cluster.scheduler.wait_until(is_asking, cluster.now + 10.0)

@@ -34,6 +34,7 @@ from ..shared.events import (
     VoteReceived,
 )
 from ..shared.state import RaftState
+from .asking_again import AskingAgain
 from .base import (
     Next,
     RoleName,
@@ -56,6 +57,7 @@ class Follower:
         self._patience = 0.0  # seconds
         self._since = 0.0  # when this stint, or the latest look at the timer, began
         self._warned = False
+        self._asking_again = AskingAgain(node)
 
     def run(self) -> Next:
         """Serve events until it is time for another role.
@@ -70,6 +72,8 @@ class Follower:
         if self._carry is not None:
             answer(node, self._carry)
         while True:
+            if node.state.ballot.newborn is not None:
+                self._asking_again.look()
             event = node.take(self._election_at())
             match event:
                 case None:
@@ -95,6 +99,8 @@ class Follower:
                     refuse_request(node, event)
                 case ConfigReloaded():
                     self._draw_patience()
+                case StandingHeard():
+                    self._asking_again.heard(event)
                 case NodeFailed():
                     raise_failure(event)
                 case StopRequested():
@@ -103,7 +109,7 @@ class Follower:
                     pass  # meant for a leader that this server is no more
                 case TransferAnswered() | ForeignLogFound():
                     pass  # as these
-                case VoteReceived() | StandingHeard() | AddressLookedAt() | DoubleLookedFor():
+                case VoteReceived() | AddressLookedAt() | DoubleLookedFor():
                     pass  # meant for a role that this server has left
 
     def _election_at(self) -> float:

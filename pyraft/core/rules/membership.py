@@ -173,3 +173,20 @@ def is_grown_up(newborn: Newborn, committed: LogPosition, last: LogPosition) -> 
     if committed.term == newborn.term:
         return committed.index >= newborn.target
     return committed.term > newborn.term
+
+
+def waits_for_an_index(ballot: Ballot, committed: LogPosition) -> bool:
+    """Tell whether a wiped server lacks nothing but an index that it heard of, and that may be in no log by now."""
+    newborn = ballot.newborn
+    if newborn is None or newborn.has_joined or newborn.target == UNKNOWN_TARGET:
+        return False
+    return ballot.term == committed.term == newborn.term
+
+
+def has_all_that_is_left(committed: LogPosition, heard: Collection[Standing]) -> bool:
+    """Tell whether a wiped server would be grown up at once, if it arrived now and ``heard`` that.
+
+    Every answer that was given after the disk was lost is as good as the first one.  The leader's alone is not enough:
+    it sends entries before its own disk has them, so after a crash others may have committed ones that it has not.
+    """
+    return all(one.term <= committed.term and _last_log(one) <= committed.index for one in heard)
