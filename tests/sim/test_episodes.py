@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 import pytest
@@ -21,6 +22,7 @@ from pyraft.testing.campaign.options import Options
 from pyraft.testing.faults import Crash
 from pyraft.testing.faults.episodes import Episodes, deeds, stories
 from pyraft.testing.faults.episodes.stage import Loss, Stage
+from pyraft.testing.faults.restore_faults import restore
 from pyraft.testing.judges.electable import can_elect
 from pyraft.testing.judges.seen import Seen
 from pyraft.testing.scenario import FaultSpec, draw_scenario, run_scenario
@@ -53,6 +55,45 @@ def test_a_story_ends_well(story, monkeypatch):
 
         assert not cluster.clients_wait
         assert cluster.current_leader() is not None
+
+
+def lose_a_restore(stage, first, rng):
+    """The leader, and as many others as make no majority, stand on a state that the rest never hear of."""
+    cluster, others = stage.cluster, stage.followers(first)
+    informed = [first, *others[: (len(others) - 2) // 2]]
+    cluster.partition(informed)
+    restore(cluster, first, b'{"k0": "lost"}')
+    stage.wait(lambda: cluster.current_leader() not in (None, first), 5)
+    assert all(cluster.judge.is_lost(server) for server in informed)
+
+
+def remove_a_founder(stage, first, rng):
+    first.raft.remove_server(first.id).result(1)
+    assert stage.wait(lambda: stage.cluster.judge.roster.has_left(first), 5)
+
+
+def hear_of_the_loss(stage, first, rng):
+    lose_a_restore(stage, first, rng)
+    stage.cluster.heal()
+    assert stage.wait(lambda: not first.is_serving, 15)
+
+
+@pytest.mark.parametrize("loss", [lose_a_restore, hear_of_the_loss], ids=lambda story: story.__name__)
+@pytest.mark.parametrize(("servers", "before"), [(3, []), (5, []), (4, [remove_a_founder])])
+def test_servers_that_are_lost_with_a_restore_are_replaced_before_the_next_one(
+    servers, before, loss, monkeypatch
+):
+    with SimCluster(servers, 1, config=QUICK) as cluster:
+        fault = Episodes()
+        fault.begin(cluster, Random(0))
+        cluster.leader()
+        for story in [*before, loss]:
+            monkeypatch.setattr(stories, "STORIES", {story: 1})
+            cluster.scheduler.spawn("story", partial(fault.strike, cluster, Random(0))).join()
+
+        assert cluster.judge.coverage["disk wiped"] == (servers - len(before) - 1) // 2
+        for server in cluster.judge.roster.member_servers():
+            assert server.is_serving and cluster.judge.holds_its_past(server)
 
 
 @pytest.mark.parametrize("servers", [1, 3])

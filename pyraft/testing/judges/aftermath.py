@@ -97,6 +97,17 @@ class Aftermath:
         self._await("rest", missing, _RESTS_WITHIN + self._time_to_answer)
         return self._leader_among(well())
 
+    def check_nobody_lost(self) -> None:
+        """A member that was given a new disk comes to vote again."""
+        judge = self._cluster.judge
+
+        def missing() -> Iterable[str]:
+            for server in judge.roster.member_servers():
+                if judge.is_lost(server):
+                    yield f"{server.id} has not made up for the disk that it lost\n{self._cluster.describe()}"
+
+        self._await("rest", missing, _RESTS_WITHIN + self._time_to_answer)
+
     @property
     def _time_to_answer(self) -> float:
         config = self._cluster.config

@@ -50,7 +50,7 @@ def boot(cluster: SimCluster, server: SimServer, group: Group) -> None:
         raft = Raft.__new__(Raft)
         snapshots = SimSnapshotStore(server.disk, runtime)
         arrives = server.asks_first and is_empty(store, store, snapshots)
-        arrival = cluster.configuration if arrives else None
+        arrival = (server.asks or cluster.configuration) if arrives else None
         raft._set_up(config, fsm, store, store, snapshots, transport, runtime, arrival)
     except RaftError as error:
         server.boot_error = error

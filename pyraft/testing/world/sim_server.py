@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from ...configuration import Configuration
 from ...core.shared.leadership import Session
 from ...core.shared.state import RaftState
 from ...raft import Raft
@@ -38,6 +39,7 @@ class SimServer:
         self.frozen_at = 0.0
         self.frozen_clock = 0.0  # what it showed then
         self.asks_first = False  # its disk was wiped: a start asks the others until it knows its past
+        self.asks: Configuration | None = None  # whom, if not the members that the cluster began with
         self.fsm_delay = 0.0
         self.fsm_error: BaseException | None = None
         self.callers: dict[SimSignal, None] = {}  # clients that wait for an answer of this incarnation

@@ -38,6 +38,8 @@ class Episodes(Fault):
         self._stage.aftermath.check_leader(self._stage.well, are_all=True)
         self._stage.aftermath.check_rest(self._stage.well)
         self._stage.aftermath.check_answers()
+        self._stage.replace_the_stranded()
+        self._stage.aftermath.check_nobody_lost()
         cluster.clients_wait = cluster.judge.timekeeper.is_strict = False
         self._plays_in = None
 

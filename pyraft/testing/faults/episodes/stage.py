@@ -166,7 +166,29 @@ class Stage:
             self.bring_back(server)
         for server in cluster.servers.values():
             server.fsm_delay = 0.0
+        self._keep_lists_in_step()
         cluster.revive_all()
+
+    def replace_the_stranded(self) -> None:
+        """Give a new disk to all who stand on a restore that the others went on without.
+
+        The next story must not find one: disks are not replaced while members change.
+        """
+        cluster, judge = self.cluster, self.cluster.judge
+        stranded = [
+            server
+            for server in cluster.servers.values()
+            if judge.restores.is_overtaken(judge.seen(server.id).disk, judge.committed)
+        ]
+        self._keep_lists_in_step()
+        for server in stranded:  # all at once, for each waits until it has heard every other voter
+            cluster.wipe(server)
+            cluster.revive(server)
+
+    def _keep_lists_in_step(self) -> None:
+        """A server with a new disk would wait for ever for one that its list names, and that has left."""
+        for server in self.cluster.judge.roster.member_servers():
+            server.asks = self.cluster.judge.members
 
     def stumble(self, server: SimServer, threads: Sequence[str], rng: Random) -> None:
         """For a while one of the server's ``threads`` wakes late now and then, so that short moments last."""
