@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 
 from pyraft.config import Config
-from pyraft.testing import SimCluster
+from pyraft.core.roles.asking_again import AskingAgain
+from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.plots import leads
+from pyraft.testing.judges.end_checks import EndChecks
 from pyraft.testing.sim_kv import encode_command
+from tests.compiled_core import replaces_a_part
 
 ONE_BY_ONE = Config(max_append_entries=1, max_inflight_appends=1, leader_lease_timeout=1.0)
 
@@ -124,6 +127,18 @@ def test_a_wiped_server_does_not_wait_for_entries_that_nobody_has_any_more():
         assert leader.raft.last_index == last
         cluster.crash(leader)
         cluster.apply(encode_command("x", ("put", "1")))
+
+
+@replaces_a_part
+def test_one_that_does_wait_for_them_is_noticed_at_rest(monkeypatch):
+    monkeypatch.setattr(AskingAgain, "look", lambda self: None)
+    with SimCluster(3, 1, config=ONE_BY_ONE) as cluster:
+        story = Story(cluster)
+        wipe_beside_a_longer_log(story)
+        cluster.network.mend(story)
+
+        with pytest.raises(Violation, match=r"rest: .* n\d has lost its disk, and does not vote yet"):
+            EndChecks(cluster).check_rest()
 
 
 @pytest.mark.parametrize("is_silent", [False, True])

@@ -104,7 +104,7 @@ class Aftermath:
         def missing() -> Iterable[str]:
             for server in judge.roster.member_servers():
                 if judge.is_lost(server):
-                    yield f"{server.id} has not made up for the disk that it lost\n{self._cluster.describe()}"
+                    yield f"{server.id} has not made up for the disk that it lost"
 
         self._await("rest", missing, _RESTS_WITHIN + self._time_to_answer)
 

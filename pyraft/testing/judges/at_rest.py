@@ -58,9 +58,20 @@ class AtRest:
             context.config = config
 
     def _wrong(self) -> Iterator[str]:
-        for server in self._cluster.judge.roster.member_servers():
+        members = self._cluster.judge.roster.member_servers()
+        for server in members:
             if server.is_serving:
                 yield from self.wrong_with(server)
+        if all(server.is_serving for server in members):
+            yield from self._of_new_disks()
+
+    def _of_new_disks(self) -> Iterator[str]:
+        """Members that were given a new disk, and do not vote; for that they need all the others, and no command."""
+        judge = self._cluster.judge
+        for server in judge.roster.member_servers():
+            newborn = judge.seen(server.id).ballot.newborn
+            if newborn is not None and not newborn.has_joined:
+                yield f"{server.id} has lost its disk, and does not vote yet"
 
     def wrong_with(self, server: SimServer) -> Iterator[str]:
         """All that shows that the server is not at rest."""
