@@ -291,28 +291,19 @@ def grow_up(node: NodeContext) -> None:
     Raises:
         StorageError: that is not durable; this server must stop.
     """
-    newborn = node.state.ballot.newborn
-    if newborn is not None and is_grown_up(newborn, committed_position(node), node.state.log.last):
-        vote_again(node)
+    state = node.state
+    newborn, commit = state.ballot.newborn, state.commit_index
+    if newborn is None:
+        return
+    if is_grown_up(newborn, committed_position(node), state.log.last):
+        state.save_ballot(replace(state.ballot, newborn=None))
+        node.log.info("caught up to what this server may have held before: it votes again commit=%d", commit)
 
 
 def committed_position(node: NodeContext) -> LogPosition:
     """Up to where this server knows its log to be committed."""
     commit = node.state.commit_index
     return LogPosition(node.state.log.term_at(commit) or 0, commit)
-
-
-def vote_again(node: NodeContext) -> None:
-    """Be a newborn no more.
-
-    Raises:
-        StorageError: that is not durable; this server must stop.
-    """
-    state = node.state
-    state.save_ballot(replace(state.ballot, newborn=None))
-    node.log.info(
-        "caught up to what this server may have held before: it votes again commit=%d", state.commit_index
-    )
 
 
 def _heartbeat_reply(node: NodeContext, request: AppendEntriesRequest) -> AppendEntriesResponse:

@@ -11,7 +11,7 @@ from pyraft.core.rules.membership import (
     Standing,
     ballot_on_arrival,
     ballot_on_refusal,
-    has_all_that_is_left,
+    bounded_by_leader,
     is_grown_up,
     voters_to_hear,
     waits_for_an_index,
@@ -164,18 +164,20 @@ def test_when_it_asks_again(ballot, committed, waits):
 
 
 @pytest.mark.parametrize(
-    ("other", "has_all"),
+    ("leader", "target"),
     [
-        (Standing(4, 12), True),
-        (Standing(3, 9), True),
-        (Standing(4, 13), False),
-        (Standing(5, 12), False),
-        (Standing(4, None), False),
+        pytest.param(Standing(4, 12), 12, id="it has what is committed here"),
+        pytest.param(Standing(4, 13), 13, id="one more"),
+        pytest.param(Standing(4, 90), 40, id="more than could have been acknowledged"),
+        pytest.param(Standing(4, 11), 40, id="less than is committed"),
+        pytest.param(Standing(0, 0), 40, id="it was wiped"),
+        pytest.param(Standing(5, 12), 40, id="another leader may have cut its log"),
+        pytest.param(Standing(3, 20), 40, id="it said so before it led"),
+        pytest.param(Standing(4, None), 40, id="it cannot say"),
     ],
-    ids=["as far", "behind", "one more", "a later term", "cannot say"],
 )
-def test_what_it_must_hear_then(other, has_all):
-    assert has_all_that_is_left(LogPosition(4, 12), [Standing(4, 12), other]) is has_all
+def test_it_waits_for_no_more_than_its_leader_has(leader, target):
+    assert bounded_by_leader(Newborn(4, 40), LogPosition(4, 12), leader) == Newborn(4, target)
 
 
 NEW = Ballot(3, "s2")

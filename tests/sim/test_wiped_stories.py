@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import combinations
+
 import pytest
 
 from pyraft.config import Config
+from pyraft.core.node import Node
 from pyraft.core.roles.asking_again import AskingAgain
+from pyraft.errors import TransportError
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.plots import leads
 from pyraft.testing.judges.end_checks import EndChecks
@@ -110,7 +114,7 @@ def wipe_beside_a_longer_log(story):
     story.connect((wiped, leader), (wiped, former))
     cluster.wipe(wiped)
     cluster.restart(wiped)
-    story.until(lambda: wiped.raft.commit_index == leader.raft.last_index)
+    story.until(lambda: cluster.judge.seen(wiped.id).ballot.newborn is not None)
     assert cluster.judge.seen(wiped.id).ballot.newborn.target > leader.raft.last_index
     return former, leader, wiped
 
@@ -141,18 +145,58 @@ def test_one_that_does_wait_for_them_is_noticed_at_rest(monkeypatch):
             EndChecks(cluster).check_rest()
 
 
-@pytest.mark.parametrize("is_silent", [False, True])
-def test_it_waits_for_them_while_who_had_them_is_silent_or_has_them_still(is_silent):
+def test_it_does_not_wait_for_them_either_while_commands_trickle_and_who_had_them_is_gone():
     with SimCluster(3, 1, config=ONE_BY_ONE) as cluster:
         story = Story(cluster)
         former, leader, wiped = wipe_beside_a_longer_log(story)
+        cluster.crash(former)
 
-        if is_silent:
-            story.connect((wiped, leader))
-        cluster.run(10)
+        for number in range(3):
+            cluster.apply(encode_command(f"x.{number}", ("put", "1")))
+            cluster.run(0.9)
 
-        assert leads(leader) and former.disk.last_index > leader.disk.last_index
+        assert leader.disk.last_index < former.disk.last_index
+        assert cluster.judge.holds_its_past(wiped)
+
+
+@replaces_a_part
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_it_waits_for_what_it_acknowledged_though_the_leader_is_wiped_as_well(seed, monkeypatch):
+    """Of five servers only one is left with a committed entry, and the first that was wiped does not hear it."""
+    lacking, receive = {}, Node.receive
+
+    def receive_all_but_one_entry(node, rpc):
+        if any(entry.index == lacking.get(node.id) for entry in getattr(rpc.request, "entries", ())):
+            rpc.respond(TransportError("lost"))
+        else:
+            receive(node, rpc)
+
+    monkeypatch.setattr(Node, "receive", receive_all_but_one_entry)
+    with SimCluster(5, seed, config=ONE_BY_ONE) as cluster:
+        story, leader = Story(cluster), cluster.leader()
+        wiped, keeper, *others = (server for server in cluster.servers.values() if server is not leader)
+        cluster.apply(encode_command("x", ("put", "1")))
+        index = leader.raft.last_index + 1
+        lacking.update({server.id: index for server in (keeper, *others)})
+        future = leader.raft.apply(encode_command("x", ("put", "2")))
+        story.until(lambda: leader.sessions[wiped.id].match_index == index)
+        lacking[wiped.id] = index
+        cluster.wipe(wiped)
+        cluster.restart(wiped)
+        story.until(lambda: wiped.raft.commit_index == index - 1)
+        cluster.run(5)
+
+        story.connect((leader, keeper), *combinations([leader, wiped, *others], 2))
+        del lacking[keeper.id]
+        future.result(20)
+        cluster.wipe(leader)
+        cluster.restart(leader)
+        cluster.run(8)
+
         assert not cluster.judge.holds_its_past(wiped)
+        lacking.clear()
+        cluster.network.mend(story)
+        cluster.run_until(lambda: all(s.fsm.data == {"x": "2"} for s in cluster.servers.values()))
 
 
 def test_it_asks_nobody_again_once_it_votes():

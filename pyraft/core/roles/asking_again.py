@@ -1,13 +1,15 @@
-"""A server whose disk was wiped asks the others once more, when it does not get as far as their logs went.
+"""A server whose disk was wiped asks its leader how far it really has to get.
 
 The longest log that it heard of may have been a former leader's, whose end was never committed and is gone by now.
 Until as many entries are written again it would not vote, and in an idle cluster that is for ever.
+What follows from the answer is decided in rules/membership.py.
 
-Main thread only; one short-lived thread asks each.
+Main thread only; a short-lived thread asks.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import inf
 
 from ...configuration import Server
@@ -15,8 +17,8 @@ from ...errors import RaftError
 from ...messages import StandingRequest, StandingResponse
 from ...transport.base import ask_peer
 from ..context import NodeContext
-from ..rpc_handlers import committed_position, vote_again
-from ..rules.membership import Standing, has_all_that_is_left, voters_to_hear, waits_for_an_index
+from ..rpc_handlers import committed_position, grow_up
+from ..rules.membership import Standing, bounded_by_leader, waits_for_an_index
 from ..shared.events import StandingHeard
 
 
@@ -25,58 +27,43 @@ class AskingAgain:
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
-        self._heard: dict[str, Standing] = {}
-        self._look_at = -inf
-        self._commit_index = 0  # at the latest look
+        self._ask_at = -inf
 
     def look(self) -> None:
-        """Ask if nothing was committed here for an election timeout."""
+        """Ask if nothing but an index is lacking, once in an election timeout at most."""
         node, now = self._node, self._node.runtime.now()
-        if now < self._look_at:
-            return
-        self._look_at = now + node.config.election_timeout
-        before, self._commit_index = self._commit_index, node.state.commit_index
-        if before != self._commit_index:
-            self._heard.clear()  # they may name voters that are gone since
-            return
-        for server in self._to_hear():
-            self._ask(server)
+        if now >= self._ask_at and (leader := self._leader_to_ask()) is not None:
+            self._ask_at = now + node.config.election_timeout
+            node.spawn(f"ask-{leader.id}", lambda: self._ask(leader))
 
     def heard(self, event: StandingHeard) -> None:
-        """Vote again if everybody has answered, and nobody has more than is committed here.
+        """Wait for no more than the leader has.
 
         Raises:
             StorageError: that is not durable; this server must stop.
         """
-        self._heard[event.peer] = event.standing
-        needed = {server.id for server in self._to_hear()}
-        if needed and needed <= self._heard.keys():
-            standings = [self._heard[id] for id in needed]
-            if has_all_that_is_left(committed_position(self._node), standings):
-                vote_again(self._node)
+        node, ballot, leader = self._node, self._node.state.ballot, self._leader_to_ask()
+        if ballot.newborn is None or leader is None or leader.id != event.peer:
+            return
+        newborn = bounded_by_leader(ballot.newborn, committed_position(node), event.standing)
+        node.state.save_ballot(replace(ballot, newborn=newborn))
+        grow_up(node)
 
-    def _to_hear(self) -> list[Server]:
-        """As at its arrival, and the leader, who may be giving up its vote; nobody unless it waits for an index."""
-        node, state = self._node, self._node.state
+    def _leader_to_ask(self) -> Server | None:
+        state = self._node.state
         leader = state.leader
-        if leader is None or not waits_for_an_index(state.ballot, committed_position(node)):
-            return []
-        where = voters_to_hear(node.id, state.configuration, self._heard.values())
-        where.setdefault(leader[0], {leader[1]})
-        return [Server(id, address) for id in sorted(where) for address in sorted(where[id])]
+        if leader is None or not waits_for_an_index(state.ballot, committed_position(self._node)):
+            return None
+        return Server(*leader)
 
-    def _ask(self, server: Server) -> None:
+    def _ask(self, leader: Server) -> None:
+        """On a thread of its own."""
         node = self._node
-
-        def ask() -> None:
-            try:
-                answer = ask_peer(
-                    node.transport, server, StandingRequest(node.header), node.config.election_timeout
-                )
-            except RaftError:
-                return  # it is asked again
-            if isinstance(answer, StandingResponse):
-                standing = Standing(answer.term, answer.last_log, answer.configuration)
-                node.inbox.put(StandingHeard(server.id, standing))
-
-        node.spawn(f"ask-{server.id}", ask)
+        try:
+            answer = ask_peer(
+                node.transport, leader, StandingRequest(node.header), node.config.election_timeout
+            )
+        except RaftError:
+            return  # it is asked again
+        if isinstance(answer, StandingResponse) and answer.header.id == leader.id:
+            node.inbox.put(StandingHeard(leader.id, Standing(answer.term, answer.last_log)))

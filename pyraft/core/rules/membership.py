@@ -183,10 +183,13 @@ def waits_for_an_index(ballot: Ballot, committed: LogPosition) -> bool:
     return ballot.term == committed.term == newborn.term
 
 
-def has_all_that_is_left(committed: LogPosition, heard: Collection[Standing]) -> bool:
-    """Tell whether a wiped server would be grown up at once, if it arrived now and ``heard`` that.
+def bounded_by_leader(newborn: Newborn, committed: LogPosition, leader: Standing) -> Newborn:
+    """A wiped server once it has heard ``leader``, who leads the term in which it came, or led it.
 
-    Every answer that was given after the disk was lost is as good as the first one.  The leader's alone is not enough:
-    it sends entries before its own disk has them, so after a crash others may have committed ones that it has not.
+    What earlier terms committed lies before that term's first entry.  So only this leader may count on more of the
+    former life, and its log has all of that: it never drops an entry, and commits none that its own disk lacks.
+    If it says less than is ``committed`` here, it has lost its disk as well, and knows nothing.
     """
-    return all(one.term <= committed.term and _last_log(one) <= committed.index for one in heard)
+    if leader.term != newborn.term or _last_log(leader) < committed.index:
+        return newborn
+    return replace(newborn, target=min(newborn.target, _last_log(leader)))
