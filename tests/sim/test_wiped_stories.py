@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import combinations
 
 import pytest
@@ -143,6 +144,27 @@ def test_one_that_does_wait_for_them_is_noticed_at_rest(monkeypatch):
 
         with pytest.raises(Violation, match=r"rest: .* n\d has lost its disk, and does not vote yet"):
             EndChecks(cluster).check_rest()
+
+
+@replaces_a_part
+def test_it_reaches_a_leader_that_gives_a_wrong_address_for_itself(monkeypatch):
+    receive = Node.receive
+
+    def receive_through_a_gateway(node, rpc):
+        if node.id == wiped.id and rpc.request.header.id == leader.id:
+            rpc.request = replace(rpc.request, header=replace(rpc.request.header, addr="inside:7000"))
+        receive(node, rpc)
+
+    with SimCluster(3, 1, config=ONE_BY_ONE) as cluster:
+        story = Story(cluster)
+        _, leader, wiped = wipe_beside_a_longer_log(story)
+        cluster.crash(wiped)
+        monkeypatch.setattr(Node, "receive", receive_through_a_gateway)
+        cluster.restart(wiped)
+
+        story.until(lambda: cluster.judge.holds_its_past(wiped))
+
+        assert wiped.raft._state.leader == (leader.id, "inside:7000")
 
 
 def test_it_does_not_wait_for_them_either_while_commands_trickle_and_who_had_them_is_gone():

@@ -10,6 +10,7 @@ Main thread only; a short-lived thread asks.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from math import inf
 
 from ...configuration import Server
@@ -32,9 +33,13 @@ class AskingAgain:
     def look(self) -> None:
         """Ask if nothing but an index is lacking, once in an election timeout at most."""
         node, now = self._node, self._node.runtime.now()
-        if now >= self._ask_at and (leader := self._leader_to_ask()) is not None:
-            self._ask_at = now + node.config.election_timeout
-            node.spawn(f"ask-{leader.id}", lambda: self._ask(leader))
+        if now < self._ask_at or (leader := self._leader_to_ask()) is None:
+            return
+        self._ask_at = now + node.config.election_timeout
+        node.spawn(f"ask-{leader.id}", partial(self._ask, leader))
+        listed = node.state.configuration.find(leader.id)
+        if listed is not None and listed.address != leader.address:  # it has moved, or does not know its own
+            node.spawn(f"ask-{leader.id}", partial(self._ask, listed))
 
     def heard(self, event: StandingHeard) -> None:
         """Wait for no more than the leader has.
@@ -63,7 +68,8 @@ class AskingAgain:
             answer = ask_peer(
                 node.transport, leader, StandingRequest(node.header), node.config.election_timeout
             )
-        except RaftError:
-            return  # it is asked again
+        except RaftError as error:
+            node.log.debug("leader=%s did not say how much it has, and is asked again: %s", leader.id, error)
+            return
         if isinstance(answer, StandingResponse) and answer.header.id == leader.id:
             node.inbox.put(StandingHeard(leader.id, Standing(answer.term, answer.last_log)))

@@ -37,7 +37,7 @@ class Newborn:
     term: int
     """The highest term that it heard of when it came."""
     target: int
-    """The highest log index that it heard of when it came."""
+    """The highest log index that it heard of when it came, or where its leader's log ends if that is less."""
     votes_for: LogPosition | None = None
     """It came without a list of members, to be added: it votes for candidates whose logs reach as far.
 

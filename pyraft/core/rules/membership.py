@@ -163,7 +163,7 @@ def is_grown_up(newborn: Newborn, committed: LogPosition, last: LogPosition) -> 
     Either an entry of a term that began after it came is committed here: that term's leader
     was elected without this server's vote and therefore holds every entry committed before
     (§5.4.3), and so does this log up to that entry (§5.3, log matching).  Or one of the term in
-    which it came is, and the commit index passed every index it had heard of: that term's leader
+    which it came is, and the commit index has reached its target: that term's leader
     may count what was acknowledged to it in the former life, beyond entries of older terms whose
     end the others may have at the same index.  Such an entry always comes: no leader of an older
     term is listened to.
@@ -187,8 +187,8 @@ def bounded_by_leader(newborn: Newborn, committed: LogPosition, leader: Standing
     """A wiped server once it has heard ``leader``, who leads the term in which it came, or led it.
 
     What earlier terms committed lies before that term's first entry.  So only this leader may count on more of the
-    former life, and its log has all of that: it never drops an entry, and commits none that its own disk lacks.
-    If it says less than is ``committed`` here, it has lost its disk as well, and knows nothing.
+    former life.  It commits nothing that its own disk lacks, and within its term its log never ends before what that
+    disk has flushed.  An answer below what is ``committed`` here is old, or the leader has lost its disk as well.
     """
     if leader.term != newborn.term or _last_log(leader) < committed.index:
         return newborn

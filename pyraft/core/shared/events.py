@@ -64,7 +64,7 @@ class DoubleLookedFor:
 
 @dataclass(frozen=True, slots=True)
 class StandingHeard:
-    """A listed server said what it has on disk."""
+    """A server that was asked said what it has on disk."""
 
     peer: str
     standing: Standing
