@@ -6,6 +6,7 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.core.rules.election import Ballot
+from pyraft.core.rules.lineage import Lineage, Mark, encode_lineage
 from pyraft.core.shared.state import BALLOT_KEY, encode_ballot
 from pyraft.log import Log
 from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
@@ -63,3 +64,18 @@ def test_what_both_logs_hold_may_be_agreed_on(prev, count, is_right):
         watch.response_sent("n7:7000", "n4:7000", each, AppendEntriesResponse(header, 9, 5, True))
 
     assert broken == ([] if is_right else ["I15", "I15"])
+
+
+@pytest.mark.parametrize(("marks", "is_right"), [((1, 2, 3), True), ((1, 2, 4), False), ((), False)])
+def test_a_heartbeat_names_the_log_as_it_was_when_the_leader_began_to_send_them(marks, is_right):
+    """The disk may have been changed since, for one that differs behind that."""
+    broken = []
+    watch = StrangerWatch(lambda number, text: broken.append(number), lambda situation: None)
+    watch.comes("n7", same=3)
+    header = RpcHeader("n4", "n4:7000")
+    lineage = encode_lineage(Lineage(0, tuple(Mark(entry, 1, 77) for entry in marks)))
+
+    heartbeat = AppendEntriesRequest(header, 9, lineage=lineage)
+    watch.response_sent("n7:7000", "n4:7000", heartbeat, AppendEntriesResponse(header, 9, 5, True))
+
+    assert broken == ([] if is_right else ["I15"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from ...core.rules.lineage import decode_lineage
 from ...log import Log
 from ...messages import (
     AnyRequest,
@@ -87,13 +88,19 @@ class StrangerWatch:
         if not isinstance(request, AppendEntriesRequest):
             return False
         pair = (src, dst, request.term)
+        same = max(self.here.get(src, 0), self.here.get(dst, 0))
         if request.is_heartbeat:
-            return pair in self._agreed
-        end = request.prev_log_entry + len(request.entries)
-        if end > max(self.here.get(src, 0), self.here.get(dst, 0)):
+            return pair in self._agreed or 0 < _last_mark(request) <= same
+        if request.prev_log_entry + len(request.entries) > same:
             return False
         self._agreed.add(pair)
         return True
+
+
+def _last_mark(heartbeat: AppendEntriesRequest) -> int:
+    """How far it tells of its leader's log, which is as that was when the first one was sent; 0: not at all."""
+    lineage = decode_lineage(heartbeat.lineage)
+    return 0 if lineage is None else max((mark.entry for mark in lineage.marks), default=0)
 
 
 def _is_known(log: Log, known: Mapping[tuple[int, int], tuple[bytes, int]]) -> bool:
