@@ -8,7 +8,7 @@ from pyraft.config import Config
 from pyraft.configuration import Suffrage
 from pyraft.testing import SimCluster
 from pyraft.testing.faults.recovering import LostMajority, recover
-from pyraft.testing.sim_kv import encode_command
+from pyraft.testing.sim_kv import KvFsm, encode_command
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 
@@ -79,3 +79,39 @@ def test_nobody_starts_a_server_while_the_operator_works(start):
 
     cluster.check()
     assert cluster.judge.coverage["majority lost and recovered"] > 1
+
+
+def test_a_power_cut_inside_the_state_machine_is_no_failure_of_the_recovery(start, monkeypatch):
+    cluster = start(servers=3, seed=1)
+    put(cluster, "x", "1")
+    apply, cut_short = KvFsm.apply, []
+
+    def apply_slowly(fsm, log):
+        if cluster.is_recovering and not cut_short:
+            cut_short.append(log)
+            cluster.scheduler.sleep(10.0)
+        return apply(fsm, log)
+
+    monkeypatch.setattr(KvFsm, "apply", apply_slowly)
+
+    recover(cluster, [1.0])
+
+    assert cut_short
+    assert get(cluster, "x") == "1"
+
+
+def test_a_power_cut_inside_the_state_machine_is_no_failure_of_a_start(start, monkeypatch):
+    cluster = start(servers=1, seed=1)
+    put(cluster, "x", "1")
+    server = cluster.leader()
+    server.raft.snapshot().result(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(KvFsm, "restore", lambda fsm, source: cluster.scheduler.sleep(10.0))
+        cluster.scheduler.spawn("operator", lambda: cluster.revive(server))
+        cluster.run(1)
+        cluster.crash(server, power_loss=True)
+        cluster.run(1)
+
+    assert server.boot_error is None
+    cluster.revive(server)
+    assert get(cluster, "x") == "1"

@@ -85,7 +85,8 @@ def _recover_disk(cluster: SimCluster, server: SimServer, seconds: float | None)
                 runtime=runtime,
             )
         except RaftError as error:
-            errors.append(error)
+            if not group.dead:  # else it is the power cut, which looks like a failure of the state machine
+                errors.append(error)
 
     task = cluster.scheduler.spawn(f"operator-{server.id}", work, group)
     if seconds is None:
