@@ -49,6 +49,21 @@ def test_followers_that_forget_whom_they_hear(cluster, offices, monkeypatch):
         offices._check_nobody_stands()
 
 
+def test_servers_that_never_heard_of_their_removal_may_stand():
+    with SimCluster(7, 5, config=QUICK) as cluster:
+        leader = cluster.leader()
+        removed = [server for server in cluster.servers.values() if server is not leader][:3]
+        cluster.partition(removed)
+        for server in removed:
+            leader.raft.remove_server(server.id).result(5)
+        before = cluster.judge.coverage.get("candidate became follower", 0)
+
+        for _ in range(6):
+            Offices(cluster, cluster.judge.broken)._check_nobody_stands()
+
+        assert cluster.judge.coverage["candidate became follower"] > before + 4
+
+
 def test_voters_who_listen_to_one_that_hears_nobody(cluster, offices, monkeypatch):
     monkeypatch.setattr(rpc_handlers, "may_be_heard", lambda members, leader, candidate, is_transfer: True)
 

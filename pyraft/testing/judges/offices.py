@@ -54,8 +54,9 @@ class Offices:
         self._fail("office", f"nothing is under way, and {_TRIES} times in a row somebody stood for election")
 
     def _stood(self) -> tuple[int, int]:
+        """Of members only: who has never heard of its removal stands for ever."""
         judge = self._cluster.judge
-        return judge.coverage.get("candidate became follower", 0), judge.last_term
+        return sum(judge.seen(one.id).stood_in_vain for one in judge.members.servers), judge.last_term
 
     def check_hands_over(self, rng: Random, to_anybody: bool = False) -> None:
         """A leader that is told to hand over, to a member who is well or ``to_anybody``, does so."""

@@ -120,6 +120,7 @@ class Scout:
                 self.reached("leader stepped down: higher term")
         elif seen.role is RaftState.CANDIDATE and after is RaftState.FOLLOWER:
             self.reached("candidate became follower")
+            seen.stood_in_vain += 1
 
     def elected(self, seen: Seen, others: list[Seen], committed: int) -> None:
         """``seen`` leads now; ``others`` are the servers that run; ``committed`` entries are committed."""

@@ -30,6 +30,7 @@ class Seen:
         results: what its FSM answered, by index.
         stored_unacked: entries are durable that it has not acknowledged yet.
         latest_step, steps: the latest durable step, None before the first, and how many there were.
+        stood_in_vain: how often it was a candidate, and then a follower.
         gave_up_stranded: it stopped by itself when something else was committed than the snapshot it stood on.
     """
 
@@ -44,6 +45,7 @@ class Seen:
         self.got_snapshot = False
         self.latest_step: Step | None = None
         self.steps = 0
+        self.stood_in_vain = 0
         self.begin()
 
     def begin(self) -> None:
