@@ -10,6 +10,8 @@ import pytest
 from pyraft.config import Config
 from pyraft.core.node import Node
 from pyraft.core.roles.asking_again import AskingAgain
+from pyraft.core.rules.membership import Standing
+from pyraft.core.shared.events import StandingHeard
 from pyraft.errors import TransportError
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.plots import leads
@@ -219,6 +221,22 @@ def test_it_waits_for_what_it_acknowledged_though_the_leader_is_wiped_as_well(se
         lacking.clear()
         cluster.network.mend(story)
         cluster.run_until(lambda: all(s.fsm.data == {"x": "2"} for s in cluster.servers.values()))
+
+
+@replaces_a_part
+def test_only_the_answer_of_its_leader_counts(monkeypatch):
+    """Another one may come late, from its arrival; a follower does not know what the leader counts on."""
+    monkeypatch.setattr(AskingAgain, "look", lambda self: None)
+    with SimCluster(3, 1, config=ONE_BY_ONE) as cluster:
+        story = Story(cluster)
+        former, leader, wiped = wipe_beside_a_longer_log(story)
+        story.until(lambda: wiped.raft.commit_index == leader.raft.last_index)
+        standing = Standing(leader.raft.term, leader.raft.last_index)
+
+        for sender in (former, leader):
+            wiped.raft._node.context.inbox.put(StandingHeard(sender.id, standing))
+            cluster.run(0.1)
+            assert cluster.judge.holds_its_past(wiped) is (sender is leader)
 
 
 def test_it_asks_nobody_again_once_it_votes():
