@@ -229,6 +229,8 @@ class Exercises:
         others = [voter for voter in voters if voter.id != leader.id and voter.id in cluster.servers]
         if len(voters) < 3 or not others:
             return
+        if not cluster.judge.may_lose_one():
+            return  # a damaged record may be met when old entries are sent: of two voters none can be spared
         member = rng.choice(others)
         server, seconds = cluster.servers[member.id], _PATIENCE + 4 * cluster.config.election_timeout
         try:
