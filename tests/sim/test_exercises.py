@@ -12,6 +12,7 @@ from pyraft.core.roles.peers import Peers
 from pyraft.core.roles.read_rounds import ReadRounds
 from pyraft.core.roles.transfer import Transfers
 from pyraft.core.rules import timing
+from pyraft.core.runtime.limits import Limits
 from pyraft.core.runtime.waiting import Waiters
 from pyraft.core.shared.events import SnapshotTaken
 from pyraft.core.shared.leadership import Session
@@ -31,6 +32,8 @@ from pyraft.testing.faults.plots import Plot
 from pyraft.testing.faults.snapshot_traps import SNAPSHOT_TRAPS, ContradictingSnapshot, SnapshotInTheMiddle
 from pyraft.testing.faults.thread_traps import TRAPS
 from pyraft.testing.judges.crowds import Crowds
+from pyraft.testing.judges.end_checks import EndChecks
+from pyraft.testing.judges.exercises import Exercises
 from pyraft.testing.judges.survival import Survival
 from pyraft.testing.sim_kv import encode_command
 from tests.compiled_core import replaces_a_part
@@ -184,6 +187,25 @@ def test_a_removed_server_that_is_never_brought_up_to_date_again(monkeypatch):
         pytest.raises(Violation, match=r"I14: n\d removed n\d, and cannot add it again"),
     ):
         cluster.check()
+
+
+@pytest.mark.parametrize("seed", [0, 2, 3])  # in these the removed server gets an empty disk
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_nobody_is_removed_while_the_leader_may_yet_meet_a_damaged_record(seed, is_damaged):
+    with SimCluster(3, seed, limits=Limits(recent_entries=1, chunk_entries=0)) as cluster:
+        for number in range(5):
+            cluster.apply(encode_command("x", ("put", str(number))))
+        cluster.run(0.5)
+        leader = cluster.leader()
+        if is_damaged:
+            leader.disk.flip_bit(4)  # only who begins anew needs it
+            cluster.judge.damaged(leader.id)
+
+        Exercises(cluster, cluster.judge.broken).check_readmission(leader)
+
+        EndChecks(cluster).check_equal_states(10.0)
+        assert len(cluster.judge.members.voters) == 3
+        assert ("removed server renewed" in cluster.judge.coverage) is not is_damaged
 
 
 @pytest.mark.parametrize(
