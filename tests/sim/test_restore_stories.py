@@ -13,7 +13,7 @@ from pyraft.config import Config
 from pyraft.configuration import Configuration
 from pyraft.core import rpc_handlers
 from pyraft.core.roles.appending import Appending
-from pyraft.errors import CorruptStoreError, LeadershipLostError, ReadTimeoutError
+from pyraft.errors import CorruptStoreError, LeadershipLostError, LogNotFoundError, ReadTimeoutError
 from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.adversaries import TwoLogs
@@ -383,3 +383,28 @@ def test_a_read_that_a_restore_overtakes_ends_at_its_own_deadline_if_nobody_lead
     cluster.run(1.5)
 
     assert isinstance(read.exception(0), ReadTimeoutError)
+
+
+def test_old_entries_may_be_read_while_the_leader_drops_them_for_a_restore(start):
+    """The log ends with the snapshot by then, so a replicator asks the store for more than it ever held."""
+    cluster = start(servers=3, seed=1)
+    put(cluster, "x", "1")
+    leader = cluster.leader()
+    log, answers = leader.raft._state.log, []
+    leader.disk.conditions.commit_time = 0.05
+
+    def read_as_a_replicator():
+        while log.last.index < 50:
+            cluster.scheduler.sleep(0.0005)
+        with pytest.raises(LogNotFoundError):
+            log.read(2, log.last.index, 1 << 20)
+        answers.append(leader.disk.last_index)
+
+    cluster.scheduler.spawn("reader", read_as_a_replicator)
+    assert restore(cluster, leader, OUTSIDE, index=50).error is None
+
+    assert answers == [3]  # the old log was still there
+    with pytest.raises(LogNotFoundError):
+        log._store.get_logs(2, log.last.index + 1, 1 << 20)
+    with pytest.raises(Violation, match=r"I9: n\d asks its store for entry \d+, which it has not written"):
+        cluster.run(0)

@@ -56,7 +56,7 @@ class SimStore(LogStore, StableStore):
 
     def get_logs(self, first: int, last: int, max_bytes: int) -> list[Log]:
         self._enter()
-        if self._is_servers and last > self._disk.written_to >= first > 0:
+        if self._is_servers and self._reaches_beyond_the_disk(first, last):
             self._runtime.scheduler.fail(
                 Violation(
                     "I9", f"{self._disk.server} asks its store for entry {last}, which it has not written yet"
@@ -74,6 +74,11 @@ class SimStore(LogStore, StableStore):
         if not logs:
             raise LogNotFoundError(first)
         return logs
+
+    def _reaches_beyond_the_disk(self, first: int, last: int) -> bool:
+        """A log ends with a new snapshot before its old entries go, so a reader may ask for all up to there."""
+        disk = self._disk
+        return last > disk.written_to >= first > 0 and all(last > kept.meta.index for kept in disk.snapshots)
 
     def configuration_indexes(self) -> tuple[int, ...]:
         """Indexes of the configuration entries in the log, newest last."""
