@@ -382,12 +382,14 @@ def test_fix_J9_shutdown_does_not_wait_for_peers_that_never_answer():
     with stage(**patient) as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
+
+        def heartbeats(peer):  # counted, because news of the commit may follow the last one
+            return sum(request.is_heartbeat for request in peer.received(AppendEntriesRequest))
+
+        before = {peer: heartbeats(peer) for peer in (s.s2, s.s3)}
         s.s2.mute = s.s3.mute = True
         s.raft.verify_leader()  # sends a heartbeat at once, which nobody answers
-        for peer in (s.s2, s.s3):
-            eventually(
-                lambda p=peer: p.received(AppendEntriesRequest)[-1].is_heartbeat, "a call is under way"
-            )
+        eventually(lambda: all(heartbeats(peer) > before[peer] for peer in before), "a call is under way")
 
         s.raft.shutdown().result(PATIENCE)
 
