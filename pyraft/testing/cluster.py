@@ -542,8 +542,10 @@ class SimCluster:
             self.wipe(server)
         else:
             self.crash(server)
+        failed_writes = server.disk.failed_writes
         self._start(server)
-        if server.boot_error is not None:
+        # A start may have to write: on a disk that is full or failing it stays down until the next try.
+        if server.boot_error is not None and server.disk.failed_writes == failed_writes:
             self.judge.ends.check_refusal(server, server.boot_error)
             self.wipe(server)
             self._start(server)

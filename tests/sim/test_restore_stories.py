@@ -408,3 +408,23 @@ def test_old_entries_may_be_read_while_the_leader_drops_them_for_a_restore(start
         log._store.get_logs(2, log.last.index + 1, 1 << 20)
     with pytest.raises(Violation, match=r"I9: n\d asks its store for entry \d+, which it has not written"):
         cluster.run(0)
+
+
+@pytest.mark.parametrize("fault", ["full", "io_error"])
+def test_a_start_that_must_drop_the_old_log_waits_for_a_disk_that_can_be_written(start, fault):
+    cluster = start(servers=3, seed=1)
+    put(cluster, "x", "1")
+    leader = cluster.leader()
+    server = others(cluster, leader)[0]
+    cluster.crash(server)
+    assert restore(cluster, leader, OUTSIDE, index=50).error is None
+    server.disk.keep_snapshot(leader.disk.snapshots[0])  # as if it had died right after it came
+    setattr(server.disk.conditions, fault, 1.0)
+
+    cluster.revive(server)
+
+    assert not server.is_serving
+    assert server.disk.snapshots  # nobody took the disk for lost
+    setattr(server.disk.conditions, fault, 0.0)
+    cluster.revive(server)
+    cluster.run_until(lambda: server.is_serving and server.fsm.data == {"x": "outside"})

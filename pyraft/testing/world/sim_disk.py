@@ -167,6 +167,11 @@ class SimDisk:
     def configuration_indexes(self) -> tuple[int, ...]:
         return tuple(self._configurations)
 
+    @property
+    def failed_writes(self) -> int:
+        """How many commits found it full, or got an input/output error."""
+        return self.counts["full"] + self.counts["io_errors"]
+
     def room(self) -> tuple[int, int]:
         """Bytes that are free, and all; see ``Runtime.disk_room``."""
         return 0 if self.is_full else _DISK_BYTES, _DISK_BYTES
