@@ -30,7 +30,7 @@ READ_TIMEOUT = 60.0
 
 # Below the ports that systems give to outgoing connections (from 32768 on Linux, 49152
 # elsewhere): the port of a server that was killed must still be free when it is restarted.
-PORTS = range(15_000, 32_000)
+PORTS = range(25_000, 32_000)
 
 Status: TypeAlias = dict[str, Any]
 """What ``GET /v1/status?alone`` answers."""

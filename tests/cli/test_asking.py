@@ -18,7 +18,7 @@ from pyraft.cli.main import make_parser
 from pyraft.configuration import Configuration
 from pyraft.snapshots.backup_file import save_backup
 from pyraft.snapshots.base import SnapshotMeta
-from tests.server.clusters import free_ports
+from tests.ports import free_ports
 
 
 @contextmanager

@@ -15,7 +15,7 @@ import pytest
 from pyraft.cli import main, serving
 from pyraft.cli.main import make_parser
 from tests.integration.clusters import PATIENCE, eventually
-from tests.server.clusters import free_ports
+from tests.ports import free_ports
 from tests.test_docs import blocks_of
 
 PROJECT = Path(__file__).parents[2]

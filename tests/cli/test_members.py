@@ -7,7 +7,7 @@ import pytest
 from pyraft.cli import http, main
 from pyraft.server import Server
 from tests.integration.clusters import config, eventually
-from tests.server.clusters import free_ports
+from tests.ports import free_ports
 
 
 @pytest.fixture

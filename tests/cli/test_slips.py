@@ -16,7 +16,8 @@ from pyraft.cli.main import make_parser
 from pyraft.cli.temporary import find_place
 from pyraft.server import Rights
 from tests.certificates import make_tls
-from tests.server.clusters import free_ports, running
+from tests.ports import free_ports
+from tests.server.clusters import running
 
 
 def test_the_port_for_members_is_named_as_such(tmp_path, capsys):

@@ -24,7 +24,8 @@ from pyraft.snapshots import FileSnapshotStore
 from pyraft.store import commands, extensions
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.integration.clusters import PATIENCE, config, eventually
-from tests.server.clusters import ask, free_ports
+from tests.ports import free_ports
+from tests.server.clusters import ask
 from tests.snapshots.snaps import begin
 
 ESCAPES = "\x1b[2J\r\n\u202e"

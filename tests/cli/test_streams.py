@@ -17,7 +17,7 @@ from pyraft.cli.streams import tell
 from pyraft.config import LARGEST_MESSAGE_BYTES
 from tests.cli.test_asking import proxy
 from tests.client.test_failures import Mock
-from tests.server.clusters import free_ports
+from tests.ports import free_ports
 
 STATUS = {"healthy": False, "members": [], "headline": "nobody leads", "wrong": ["a", "b"]}
 

@@ -11,7 +11,8 @@ from pyraft import Client
 from pyraft.server import Server, watching
 from pyraft.store.packing import pack
 from tests.integration.clusters import PATIENCE, config, eventually
-from tests.server.clusters import ask, free_ports, running
+from tests.ports import free_ports
+from tests.server.clusters import ask, running
 
 
 def test_a_watch_does_not_begin_with_the_past(tmp_path):

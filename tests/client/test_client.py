@@ -30,7 +30,8 @@ from pyraft.client.reads import checked_max_age
 from pyraft.server import Rights
 from tests.certificates import make_tls
 from tests.integration.clusters import PATIENCE, eventually
-from tests.server.clusters import free_ports, running
+from tests.ports import free_ports
+from tests.server.clusters import running
 
 ODD_KEYS = [
     "a/b//c",

@@ -24,7 +24,8 @@ from pyraft import (
 from pyraft.server import Server
 from pyraft.store import encode_call
 from tests.integration.clusters import eventually
-from tests.server.clusters import ask, free_ports, running
+from tests.ports import free_ports
+from tests.server.clusters import ask, running
 
 
 class Accounts(Replicated):

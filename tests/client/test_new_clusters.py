@@ -10,7 +10,8 @@ import pytest
 from pyraft import Client, SessionEndedError
 from pyraft.server import Server
 from tests.integration.clusters import ALONE, PATIENCE, config, eventually
-from tests.server.clusters import ask, free_ports, running
+from tests.ports import free_ports
+from tests.server.clusters import ask, running
 
 
 @pytest.fixture

@@ -12,7 +12,8 @@ from pyraft.server import Rights
 from pyraft.store.packing import pack
 from tests.client.test_failures import Mock, commands_sent, opened
 from tests.integration.clusters import PATIENCE, eventually
-from tests.server.clusters import free_ports, running
+from tests.ports import free_ports
+from tests.server.clusters import running
 
 CLOSED = (401, 403, 404, 405, 421)
 

@@ -10,7 +10,8 @@ from pyraft import Client, LockTimeoutError
 from pyraft.client import servers as known
 from pyraft.server import Server, watching
 from tests.integration.clusters import PATIENCE, config, eventually
-from tests.server.clusters import free_ports, running
+from tests.ports import free_ports
+from tests.server.clusters import running
 
 
 def replace(stack, root, old, number, programs):

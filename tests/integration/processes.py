@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import itertools
 import json
-import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -18,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.integration.clusters import PATIENCE
+from tests.ports import free_addresses
 
 _ROOT = Path(__file__).parent.parent.parent
 
@@ -213,20 +212,8 @@ class Processes:
 
     def _address(self, id: str) -> str:
         if id not in self._addresses:
-            self._addresses[id] = f"127.0.0.1:{_free_port()}"
+            self._addresses[id] = free_addresses(1)[0]
         return self._addresses[id]
-
-
-def _free_port() -> int:
-    """One that nobody listens on, and that the kernel gives to no outgoing connection."""
-    while True:
-        port = random.randrange(15_000, 30_000)
-        with socket.socket() as trial:
-            try:
-                trial.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return port
 
 
 class Writer:

@@ -17,7 +17,7 @@ import yaml
 
 from pyraft.cli.main import make_parser
 from tests.integration.clusters import PATIENCE, eventually
-from tests.server.clusters import free_ports
+from tests.ports import free_ports
 
 PROJECT = Path(__file__).parents[2]
 DEPLOY = PROJECT / "examples" / "deploy"

@@ -7,11 +7,9 @@ import contextlib
 import importlib.util
 import io
 import os
-import random
 import re
 import runpy
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -22,6 +20,7 @@ from types import ModuleType
 import pytest
 
 from pyraft import Entry, Log, LogType
+from tests.ports import free_ports
 
 PROJECT = Path(__file__).parent.parent.parent
 COUNTER = PROJECT / "examples" / "counter.py"
@@ -111,12 +110,7 @@ SERVER = PROJECT / "examples" / "key_value_server.py"
 
 def free_base() -> int:
     """A port that is free with the five behind it and the three that are ten above."""
-    for base in random.SystemRandom().sample(range(12_000, 30_000, 20), 50):
-        with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
-            for port in (*range(base, base + 6), *range(base + 10, base + 13)):
-                stack.enter_context(socket.create_server(("127.0.0.1", port)))
-            return base
-    raise AssertionError("no free ports")
+    return free_ports(13)[0]
 
 
 def test_a_value_with_any_character_in_it_comes_back_out_of_a_snapshot():

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.clusters import PATIENCE, eventually
-from tests.server.clusters import free_ports
+from tests.ports import free_ports
 
 PROJECT = Path(__file__).parents[2]
 EXAMPLE = PROJECT / "examples" / "raftexample"

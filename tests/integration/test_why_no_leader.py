@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import socket
 import subprocess
 import sys
 import textwrap
@@ -11,6 +10,7 @@ import textwrap
 import pytest
 
 from tests.integration.clusters import PATIENCE, Cluster, Member, config, eventually
+from tests.ports import free_addresses
 
 
 def why(member):
@@ -120,14 +120,6 @@ members = dict(zip(("n1", "n2", "n3"), addresses))
 """
 
 
-def free_addresses():
-    ports = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
-    addresses = [f"127.0.0.1:{port.getsockname()[1]}" for port in ports]
-    for port in ports:
-        port.close()
-    return addresses
-
-
 def run(tmp_path, program, addresses):
     return subprocess.Popen(
         [sys.executable, "-c", PROGRAM + textwrap.dedent(program), str(tmp_path), *addresses],
@@ -138,7 +130,7 @@ def run(tmp_path, program, addresses):
 
 
 def test_a_program_that_only_serves_and_does_not_configure_logging_prints_who_is_missing(tmp_path):
-    addresses = free_addresses()
+    addresses = free_addresses(3)
     with run(tmp_path, "with server('n1', home, members): sys.stdin.read()", addresses) as program:
         line = program.stderr.readline()
         program.communicate("")
@@ -159,7 +151,7 @@ def test_three_servers_that_start_and_stop_in_the_ordinary_way_print_nothing(tmp
         for raft in servers:
             raft.shutdown().result(60)
         """
-    with run(tmp_path, program, free_addresses()) as program:
+    with run(tmp_path, program, free_addresses(3)) as program:
         printed = program.communicate()[1]
 
     assert program.returncode == 0

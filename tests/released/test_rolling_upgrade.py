@@ -13,8 +13,8 @@ import pytest
 from pyraft import Client
 from pyraft.server.cursors import Cursor, encode_cursor
 from tests.integration.clusters import PATIENCE, eventually
-from tests.released.make_data import IDS, Server, free_members, write
-from tests.server.clusters import free_ports
+from tests.ports import free_addresses, free_ports
+from tests.released.make_data import IDS, Server, write
 from tests.server.test_processes import Process, is_ready
 
 PROJECT = Path(__file__).parents[2]
@@ -39,7 +39,7 @@ def code_of(commit, folder):
 @pytest.mark.timeout(300)
 def test_servers_of_a_program_are_replaced_one_by_one(tmp_path):
     """Old and new ones send each other entries, votes and snapshots, in both directions."""
-    old, members = code_of("2e38a56", tmp_path / "old"), free_members()
+    old, members = code_of("2e38a56", tmp_path / "old"), dict(zip(IDS, free_addresses(len(IDS)), strict=True))
     servers = {id: Server(id, tmp_path / id, members, code=old) for id in IDS}
     try:
         count = len(write(servers, range(10)))

@@ -2,34 +2,13 @@
 
 from __future__ import annotations
 
-import itertools
 import json
-import os
-import socket
 from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection
 
 from pyraft.server import Server
 from tests.integration.clusters import PATIENCE, config
-
-FIRST, LAST = 10_000, 32_000
-"""Ports that no system gives to outgoing connections, which take any other one that is free for a moment."""
-
-_numbers = itertools.count(os.getpid() * 7919)  # test processes begin far from each other
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports in a row that nobody has."""
-    ports: list[int] = []
-    while len(ports) < count:
-        port = FIRST + next(_numbers) % (LAST - FIRST)
-        try:
-            socket.create_server(("127.0.0.1", port)).close()
-        except OSError:
-            ports = []
-        else:
-            ports = [port] if port == FIRST else [*ports, port]
-    return ports
+from tests.ports import free_ports
 
 
 @contextmanager

@@ -6,7 +6,7 @@ import pytest
 
 from tests.certificates import make_tls, sign
 from tests.integration.clusters import eventually
-from tests.server.clusters import free_ports
+from tests.ports import free_ports
 from tests.server.test_processes import PROJECT, Process, pyraft
 
 TWO_HOURS_LATE = """

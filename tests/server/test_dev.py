@@ -21,7 +21,7 @@ from pyraft.logstore import LMDBStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.integration.clusters import PATIENCE, eventually
-from tests.server.clusters import free_ports
+from tests.ports import free_ports
 from tests.test_docs import blocks_of
 
 PAGE = Path(__file__).parents[2] / "docs" / "server.md"

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.server.clusters import free_ports
+from tests.ports import free_ports
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")]
 

@@ -17,7 +17,8 @@ from pyraft.server.messages import Request
 from pyraft.server.taking_in import TakingIn
 from tests.certificates import make_tls
 from tests.integration.clusters import PATIENCE, config, eventually
-from tests.server.clusters import ask, free_ports, running
+from tests.ports import free_ports
+from tests.server.clusters import ask, running
 
 
 def member(root, id, join, port):

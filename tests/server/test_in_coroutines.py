@@ -8,7 +8,7 @@ import pytest
 
 from pyraft import WouldDeadlockError
 from pyraft.server import Server
-from tests.server.clusters import free_ports
+from tests.ports import free_ports
 
 
 @pytest.fixture

@@ -8,7 +8,8 @@ from threading import Event
 from pyraft import Store
 from pyraft.server import Server
 from tests.integration.clusters import PATIENCE, config, eventually
-from tests.server.clusters import ask, free_ports
+from tests.ports import free_ports
+from tests.server.clusters import ask
 from tests.threads import in_thread
 
 

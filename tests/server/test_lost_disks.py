@@ -6,7 +6,8 @@ from contextlib import ExitStack
 
 from pyraft.server import Server
 from tests.integration.clusters import config, eventually
-from tests.server.clusters import ask, free_ports
+from tests.ports import free_ports
+from tests.server.clusters import ask
 
 
 def test_who_has_forgotten_what_it_acknowledged_helps_nobody_to_lead_without_it(tmp_path):

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.integration.clusters import PATIENCE, eventually
-from tests.server.clusters import ask, free_ports
+from tests.ports import free_ports
+from tests.server.clusters import ask
 
 PROJECT = Path(__file__).parents[2]
 

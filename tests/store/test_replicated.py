@@ -1,7 +1,6 @@
 """One's own class as a state machine."""
 
 import io
-import socket
 import threading
 
 import msgpack
@@ -23,6 +22,7 @@ from pyraft.store import answer_query, check_command, encode_call, read_answer
 from pyraft.store.extensions import do
 from pyraft.store.plain import _pack, _unpack
 from pyraft.testing import SimCluster, check_fsm
+from tests.ports import free_addresses
 from tests.store.logs import state_of
 
 
@@ -315,8 +315,7 @@ def test_a_simulated_cluster_takes_it_as_it_is():
 
 
 def test_a_real_server_keeps_it(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        members = {"n1": f"127.0.0.1:{free.getsockname()[1]}"}
+    members = {"n1": free_addresses(1)[0]}
     for total in (5, 10):
         with Raft.open(tmp_path, id="n1", address=members["n1"], fsm=Accounts(), bootstrap=members) as raft:
             raft.wait_for_leader(30)

@@ -26,7 +26,7 @@ def run(kind: str, folder: Path, seed: int, *, blows: int = 0, seconds: float = 
     """
     rng = random.Random(f"{kind} {seed}")
     over = Event()
-    with cluster(folder, rng) as servers, ThreadPoolExecutor() as pool:
+    with cluster(folder) as servers, ThreadPoolExecutor() as pool:
         began = time.monotonic()
         workload: Workload = KINDS[kind](",".join(server.clients for server in servers), folder)
         working = [

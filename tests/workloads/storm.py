@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import random
-import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from tests.integration.clusters import PATIENCE, eventually
+from tests.ports import free_ports
 from tests.server.test_processes import Process, is_ready
-
-_PORTS = range(15_000, 32_000)
-"""Systems give none of these to outgoing connections, so that a server finds its own again."""
 
 
 @contextmanager
-def cluster(folder: Path, rng: random.Random) -> Iterator[list[Process]]:
+def cluster(folder: Path) -> Iterator[list[Process]]:
     """Three processes of ``pyraft serve`` that know a leader."""
-    ports = _free_ports(6, rng)
+    ports = free_ports(6)
     members = dict(zip(["n1", "n2", "n3"], ports[:3], strict=True))
     servers = [Process(folder, id, port, members) for id, port in zip(members, ports[3:], strict=True)]
     for server in servers:
@@ -31,16 +28,6 @@ def cluster(folder: Path, rng: random.Random) -> Iterator[list[Process]]:
     finally:
         for server in servers:
             server.kill()
-
-
-def _free_ports(count: int, rng: random.Random) -> list[int]:
-    found: list[int] = []
-    while len(found) < count:
-        port = rng.choice(_PORTS)
-        with socket.socket() as probe:
-            if port not in found and probe.connect_ex(("127.0.0.1", port)):
-                found.append(port)
-    return found
 
 
 class Storm:
