@@ -19,11 +19,14 @@ def index_by_lease(node: NodeContext) -> int | None:
     leadership = node.leadership
     if leadership is None or not node.config.lease_reads:
         return None
+    # Before the index is taken: the one that a new leader begins with may lack acknowledged writes, and its first
+    # commit may come at any moment.
+    was_readable = leadership.is_readable
     commit = leadership.commit_index
     if node.fsm.applied_index < commit or not has_lease(node, leadership):
         return None
     # Last: a restore may begin meanwhile, and the FSM may still be busy with one that was given up.
-    return commit if leadership.is_readable and not node.fsm.is_on_trial else None
+    return commit if was_readable and leadership.is_readable and not node.fsm.is_on_trial else None
 
 
 def leads_by_lease(node: NodeContext) -> bool:

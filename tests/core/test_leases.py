@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from math import inf
 
 import pytest
@@ -126,6 +127,37 @@ def test_a_new_leader_does_not_read_before_an_entry_of_its_term_is_committed():
     new.node.fsm.applied_index = new.last
 
     assert new.index == new.last
+
+
+class Overtaken:
+    """Stands for ``target``; before each look at it the main thread has its ``turn``."""
+
+    def __init__(self, target, turn):
+        self.__dict__.update(_target=target, _turn=turn)
+
+    def __getattr__(self, name):
+        self._turn()
+        found = getattr(self._target, name)
+        return Overtaken(found, self._turn) if name in ("leadership", "fsm") else found
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_a_first_commit_between_any_two_looks_gives_no_index_from_before_it(is_applied):
+    """The index that a new leader begins with may lack what its predecessor has acknowledged."""
+    answers = []
+    for moment in range(1, 30):
+        new, looks = Leading(is_new=True), itertools.count(1)
+        assert leads_by_lease(new.node)
+
+        def turn(new=new, looks=looks, moment=moment):
+            if next(looks) == moment:
+                new.node.fsm.applied_index = new.last if is_applied else new.commit_index
+                new.commit()
+
+        answers.append(index_by_lease(Overtaken(new.node, turn)))
+        assert next(looks) < 29, "there are moments left to try"
+
+    assert set(answers) == ({None, new.last} if is_applied else {None})
 
 
 def test_a_state_machine_that_is_behind_is_waited_for(leading):

@@ -71,9 +71,16 @@ LEASES = [
     Mutant(
         "lease-read-before-the-first-commit",
         "core/leases.py",
-        "    return commit if leadership.is_readable and not node.fsm.is_on_trial else None",
+        "    return commit if was_readable and leadership.is_readable and not node.fsm.is_on_trial else None",
         "    return commit",
         "dissertation §6.4, step 1: a new leader may not know yet what is committed",
+    ),
+    Mutant(
+        "lease-read-takes-its-index-too-early",
+        "core/leases.py",
+        "    was_readable = leadership.is_readable\n",
+        "    was_readable = True\n",
+        "the first commit of a term may come between the look at the index and the look at whether it counts",
     ),
     Mutant(
         "lease-read-before-it-is-applied",
