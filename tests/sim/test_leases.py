@@ -6,13 +6,20 @@ from math import inf
 
 import pytest
 
-from pyraft import Config
+from pyraft import Config, raft
 from pyraft.core import promising
+from pyraft.core.leases import has_lease
 from pyraft.core.roles import candidate
 from pyraft.core.roles.transfer import Transfers
 from pyraft.core.shared.promise import Promise
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.lease_traps import LateTransfer, RestartedVoters, SleepingLeader, StandsByItself
+from pyraft.testing.faults.lease_traps import (
+    HeldReaders,
+    LateTransfer,
+    RestartedVoters,
+    SleepingLeader,
+    StandsByItself,
+)
 from pyraft.testing.world.sim_runtime import SimRuntime
 
 QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, lease_reads=True)
@@ -44,6 +51,18 @@ def hear_whoever_was_told_to_stand(monkeypatch):
     monkeypatch.setattr(Promise, "begin_electing", lambda promise, id: True)
 
 
+def ask_only_afterwards_whether_the_index_counts(monkeypatch):
+    def index_by_lease(node):
+        leadership = node.leadership
+        if leadership is None:
+            return None
+        commit = leadership.commit_index
+        is_there = node.fsm.applied_index >= commit and has_lease(node, leadership)
+        return commit if is_there and leadership.is_readable else None
+
+    monkeypatch.setattr(raft, "index_by_lease", index_by_lease)
+
+
 @pytest.mark.parametrize(
     ("trap", "bug"),
     [
@@ -51,6 +70,7 @@ def hear_whoever_was_told_to_stand(monkeypatch):
         (StandsByItself, vote_for_itself),
         (SleepingLeader, count_by_a_clock_that_sleeps),
         (LateTransfer, hear_whoever_was_told_to_stand),
+        (HeldReaders, ask_only_afterwards_whether_the_index_counts),
     ],
     ids=lambda one: getattr(one, "name", ""),
 )

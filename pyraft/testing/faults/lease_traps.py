@@ -127,6 +127,26 @@ class AskPromisedLeader(AskNewLeader):
         )
 
 
+class HeldReaders(AskNewLeader):
+    """Who asks a new leader is held between two of its looks, while the leader commits for the first time."""
+
+    name = "held readers"
+
+    def await_moment(self, plot: Plot, new: SimServer) -> None:
+        scheduler = plot.cluster.scheduler
+        rng = scheduler.fresh_random(self.name)
+
+        def draw() -> float:
+            return rng.choice([0.005, 0.02, 0.04]) if scheduler.current.name.startswith("user-") else 0.0
+
+        new.clock.held_after_read = draw
+
+    def repair(self, cluster: SimCluster) -> None:
+        super().repair(cluster)
+        for server in cluster.servers.values():
+            server.clock.held_after_read = None
+
+
 class LateTransfer(LeaseTrap):
     """Who is to lead next is told so when the leader has given that up, and is cut off."""
 
@@ -179,4 +199,5 @@ LEASE_TRAPS: tuple[type[Adversary], ...] = (
     StuckLeader,
     AskPromisedLeader,
     LateTransfer,
+    HeldReaders,
 )
