@@ -14,19 +14,18 @@ from .rules.election import Ballot
 
 
 def promise_for(node: NodeContext, request: AppendEntriesRequest) -> int:
-    """For how many milliseconds this server elects nobody but the leader whose heartbeat it answers.  Any thread.
-
-    ``state.last_contact`` is when the heartbeat came.
-    """
-    promise, heard_at = node.promise, node.state.last_contact
-    if promise is None or heard_at is None:
+    """For how many milliseconds this server elects nobody but the leader whose heartbeat it answers.  Any thread."""
+    promise = node.promise
+    if promise is None:
         return 0
     if request.lease == GIVES_LEASE_BACK:
-        promise.give_back()
+        promise.give_back(request.term)
     if request.lease != ASKS_FOR_LEASE or not node.config.lease_reads:
         return 0
     leader = request.header.id or request.header.addr
-    return int(1000 * promise.give(leader, request.term, heard_at, node.config.heartbeat_timeout))
+    # Not state.last_contact: another thread may put an instant there that is before the leader asked.
+    now = node.runtime.now()
+    return int(1000 * promise.give(leader, request.term, now, node.config.heartbeat_timeout))
 
 
 def remember_promises(node: NodeContext) -> None:

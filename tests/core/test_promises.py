@@ -9,7 +9,7 @@ import pytest
 
 from pyraft import Config, StorageError
 from pyraft.core.context import NodeContext
-from pyraft.core.promising import begin_electing, end_electing
+from pyraft.core.promising import begin_electing, end_electing, promise_for
 from pyraft.core.roles.base import accept_timeout_now
 from pyraft.core.roles.candidate import Candidate
 from pyraft.core.rpc_handlers import answer_heartbeat, on_append_entries, on_request_pre_vote, on_request_vote
@@ -218,6 +218,38 @@ def test_a_heartbeat_that_was_looked_at_before_a_vote_gets_no_promise_after_it(n
     assert votes(node)
 
     assert node.promise.give("s3", 2, heard_at, 1.0) == 0
+
+
+def test_a_former_leader_whose_heartbeat_is_late_gives_nothing_back_that_the_next_one_has(node):
+    late = replace(append_request(2, leader="s3"), lease=GIVES_LEASE_BACK)
+    assert asked(node, term=3, leader="s2") == 1.0
+
+    promise_for(node, late)  # its thread had seen that s3 leads, and was held
+
+    assert not votes(node, candidate="s3", transfer=True, term=4)
+
+
+def test_a_promise_lasts_as_long_as_was_said_whoever_notes_an_earlier_contact(node):
+    read_by_main = node.runtime.now()
+    node.runtime.at += 0.8
+    node.state.last_contact = read_by_main  # that thread was held between its clock and this
+
+    assert promise_for(node, replace(append_request(2, leader="s3"), lease=ASKS_FOR_LEASE)) == 1000
+    node.runtime.at += 0.99
+    assert not votes(node, transfer=True)
+
+
+def test_no_promise_is_longer_than_the_disk_knows_of_when_it_is_given(node):
+    class Contended:
+        def __enter__(self):
+            node.state.save_ballot(replace(node.state.ballot, bound_for=0.25))
+
+        def __exit__(self, *_):
+            pass
+
+    node.promise._lock = Contended()
+
+    assert asked(node) == 0.25
 
 
 def test_after_a_refusal_promises_are_given_again(node):

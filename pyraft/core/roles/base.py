@@ -152,6 +152,6 @@ def accept_timeout_now(node: NodeContext, rpc: IncomingRpc) -> Next | None:
         )
         return None
     if node.promise is not None and request.term:  # to whoever says so, who leads this term
-        node.promise.give_back()
+        node.promise.give_back(request.term)
     rpc.respond(TimeoutNowResponse(node.header))
     return Next(RoleName.TRANSFER_CANDIDATE)

@@ -33,18 +33,20 @@ class Promise:
             term: that it leads.
             patience: seconds; no longer than the disk knows of, so that a restart keeps it.
         """
-        seconds = min(patience, self._state.ballot.bound_for)
         with self._lock:
-            if self._is_electing or self._state.ballot.term != term:
+            ballot = self._state.ballot
+            if self._is_electing or ballot.term != term:
                 return 0.0
+            seconds = min(patience, ballot.bound_for)
             self._leader = leader
             self.until = max(self.until, now + seconds)
         return seconds
 
-    def give_back(self) -> None:
-        """The leader does not count on it any more."""
+    def give_back(self, term: int) -> None:
+        """The leader of ``term`` does not count on it any more.  Any thread."""
         with self._lock:
-            self.until = -inf
+            if self._state.ballot.term == term:  # else a later leader may have one by now
+                self.until = -inf
 
     def binds(self, candidate: str) -> bool:
         """Whether ``candidate`` may not be elected now.  Who has the promise may: it leads no more if it stands."""
