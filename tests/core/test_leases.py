@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import itertools
 from math import inf
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,6 +19,7 @@ from pyraft.core.rules.reconfiguration import Change
 from pyraft.core.shared.events import RestoreAsked
 from pyraft.core.shared.promise import Promise
 from pyraft.core.threads.heartbeat import Heartbeat
+from pyraft.core.threads.trials import Trial
 from pyraft.errors import TransportError
 from pyraft.futures import RaftFuture
 from pyraft.messages import ASKS_FOR_LEASE, GIVES_LEASE_BACK, AppendEntriesResponse, RpcHeader
@@ -170,18 +173,41 @@ def test_a_state_machine_that_is_behind_is_waited_for(leading):
     assert leading.index == leading.last
 
 
+def begin_trial(leading):
+    trial = Trial(leading.node.runtime, BACKUP, SimpleNamespace(read_back=io.BytesIO), lambda error: None)
+    leading.node.fsm.try_out(trial)
+    return trial
+
+
+def end_trial(leading, trial):
+    trial.keep()
+    leading.node.fsm._try_out(trial)
+    leading.node.fsm.applied_index = leading.last
+
+
 def test_nobody_reads_what_a_restore_tries_nor_before_the_old_state_is_back(leading):
     leading.leader._restore.ask(
         RestoreAsked(lambda answer: None, BACKUP, RaftFuture(leading.node.runtime), None)
     )
     assert leading.index is None
 
-    leading.node.fsm.try_out(None)
+    trial = begin_trial(leading)
     leading.leader._restore.end()  # it took too long, and the state machine still has the other state
     assert leading.index is None
     assert leads_by_lease(leading.node)
 
-    leading.node.fsm.is_on_trial = False
+    end_trial(leading, trial)
+    assert leading.index is not None
+
+
+def test_the_end_of_one_trial_is_not_that_of_the_next(leading):
+    """The snap thread may hand over the next one before the state machine's thread has left the first."""
+    first, second = begin_trial(leading), begin_trial(leading)
+
+    end_trial(leading, first)
+    assert leading.index is None
+
+    end_trial(leading, second)
     assert leading.index is not None
 
 

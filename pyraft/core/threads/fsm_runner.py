@@ -88,7 +88,9 @@ class FsmRunner:
         self._runtime = runtime
         self.calling: str | None = None
         self.stopping = False
-        self.is_on_trial = False  # its state may be one that nobody has decided upon yet
+        # One writer each: the snap thread may begin a trial before the FSM thread has left the one before.
+        self._trials_begun = 0
+        self._trials_ended = 0
         self.failure: BaseException | None = None
         self._fail_futures = fail
         self._look_up: LookUp | None = None  # the latest one, while nothing was queued behind it
@@ -101,6 +103,11 @@ class FsmRunner:
         self._coming_and_going = runtime.lock()  # of those threads; none of ours takes it
         self._reads: list[ReadAt] = []
         self._batch: Committed | None = None  # what is being applied, for whoever takes over
+
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether the FSM's state may be one that nobody has decided upon yet."""
+        return self._trials_ended != self._trials_begun
 
     @property
     def busy_with(self) -> str:
@@ -165,7 +172,7 @@ class FsmRunner:
     def try_out(self, trial: Trial) -> None:
         """Let the FSM read a snapshot from outside, and apply nothing until there is a verdict."""
         self._look_up = None
-        self.is_on_trial = True  # who looks at the FSM from another thread is not behind us in the inbox
+        self._trials_begun += 1  # who looks at the FSM from another thread is not behind us in the inbox
         self._inbox.put(trial)
 
     def stop(self, drain: bool = False) -> None:
@@ -541,7 +548,7 @@ class FsmRunner:
             case Verdict.ENDED:
                 self.stopping = True  # the state is of no log: nothing may be applied to it
                 return
-        self.is_on_trial = False
+        self._trials_ended += 1
 
     def _stop_if_fatal(self, error: Exception, log: Log, future: RaftFuture[Any] | None) -> None:
         try:
