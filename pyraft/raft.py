@@ -830,6 +830,8 @@ class Raft:
         context, state = self._node.context, self._state
         leader_id, leader_address = state.leader or (None, None)
         leads = state.role is RaftState.LEADER
+        # Once, and after the commit index: members that are not committed may be replaced meanwhile.
+        commit_index, configurations = state.commit_index, state.configurations
         return Status(
             id=self._config.local_id,
             address=self._transport.local_address,
@@ -841,12 +843,12 @@ class Raft:
             first_index=state.log.first_index,
             last_index=state.log.last.index,
             last_term=state.log.last.term,
-            commit_index=state.commit_index,
+            commit_index=commit_index,
             applied_index=context.fsm.applied_index,
             snapshot_index=state.log.snapshot.index,
             snapshot_term=state.log.snapshot.term,
-            configuration=state.configurations.latest,
-            configuration_index=state.configurations.latest_index,
+            configuration=configurations.latest,
+            configuration_index=configurations.latest_index,
             proposals_waiting=len(context.proposals),
             proposals_waiting_bytes=context.proposals.waiting_bytes,
             uncommitted_entries=max(state.log.last.index - state.commit_index, 0) if leads else 0,

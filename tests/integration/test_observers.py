@@ -26,6 +26,7 @@ from pyraft import (
     WouldDeadlockError,
 )
 from pyraft.configuration import encode_configuration
+from pyraft.core.rules.membership import Configurations
 from pyraft.log import Log, LogType
 from pyraft.messages import RequestPreVoteRequest, RequestVoteRequest
 from tests.nodes import (
@@ -393,6 +394,24 @@ def test_status_tells_the_same_with_types_and_more():
         for peer in status.peers.values():
             assert (peer.suffrage, peer.state) == (Suffrage.VOTER, PeerState.REPLICATE)
             assert (peer.next, peer.in_flight) == (status.last_index + 1, 0)
+
+
+def test_status_has_members_and_their_index_of_one_moment(monkeypatch):
+    """Else a removal that is cut off the log meanwhile seems committed, and ``pyraft members`` says so."""
+    with stage() as s:
+        state, before = s.raft._state, s.raft._state.configurations
+        removed = Configurations(voters("s1", "s2"), 7, before.latest, before.latest_index)
+        looks = iter([removed])
+
+        class Cut:
+            def __getattr__(self, name):
+                return next(looks, before) if name == "configurations" else getattr(state, name)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(s.raft, "_state", Cut())
+            status = s.raft.status()
+
+        assert (status.configuration, status.configuration_index) == (voters("s1", "s2"), 7)
 
 
 def test_status_counts_what_waits():
