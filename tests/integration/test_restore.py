@@ -33,7 +33,7 @@ from tests.integration.clusters import ALONE, PATIENCE, Cluster, Recorder, confi
 def cluster():
     with Cluster(settings=config(2.0), make_snapshots=InmemSnapshotStore) as made:
         made.start()
-        made.leader()
+        made.leader().raft.read_index().result(PATIENCE)  # before its first commit it refuses to restore
         yield made
 
 
