@@ -91,7 +91,8 @@ class Gateway:
         self.tracing = None if tracer is None else Tracing(tracer, raft, self._runtime)
         # The latest question to each member.
         self._who: dict[str, tuple[float, RaftFuture[dict[str, Any]]]] = {}
-        self._read_at = -inf  # when the latest read index that was answered had been asked for
+        # The epoch in which the latest read index that was answered had been asked for, and when.
+        self._confirmed = 0, -inf
         self._sessions = (
             SessionOrders(raft, fsm, self._runtime, self.index) if isinstance(fsm, Sessions) else None
         )
@@ -226,6 +227,11 @@ class Gateway:
         """No answer that was given here is of a later index."""
         return self.raft.commit_index if self.store is None else self.store.index
 
+    @property
+    def epoch(self) -> int:
+        """Another number once the state is replaced: a read counts if it is the same as before ``refresh``."""
+        return self.fsm.epoch if isinstance(self.fsm, Sessions | Store) else 0
+
     def refresh(self, max_age: float = 0.0, timeout: float = 10.0, seen: int = 0) -> RaftFuture[None]:
         """Done once our state machine holds all that was acknowledged ``max_age`` seconds before this call.
 
@@ -239,14 +245,15 @@ class Gateway:
         future: RaftFuture[None] = RaftFuture(self._runtime)
         now = self._runtime.through_sleep()  # the others write while this machine sleeps
         here = self.raft.applied_index if self.store is None else self.store.index
-        if seen <= here and (max_age == inf or self._read_at >= now - max_age):
+        epoch = self.epoch
+        if seen <= here and (max_age == inf or self._confirmed >= (epoch, now - max_age)):
             future.try_set_result(None)
             return future
 
         def confirmed(done: Any) -> None:
             error = done.exception()
             if error is None:
-                self._read_at = max(self._read_at, now)
+                self._confirmed = max(self._confirmed, (epoch, now))
             if error is None or max_age == inf:
                 future.try_set_result(None)
             else:

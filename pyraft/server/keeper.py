@@ -5,6 +5,7 @@ The state machine has no clock.  Silence is judged here, in memory, in one term,
 - A new leader gives every session its whole ttl, from when an entry of its own term is applied.
 - That a session lives is said only if a majority confirmed, after the client had asked, that this server leads, and
   never while the end of the session is under way.
+- Nothing is said from a state that was restored, until a read index has confirmed it: a backup may be refused yet.
 - An end counts only in an entry of the term in which it was decided.
 - Time in which this process stood still is nobody's silence.
 """
@@ -65,9 +66,10 @@ class _Client:
 
 
 class _Ready(NamedTuple):
-    """An entry of that term is applied here, if there is no error."""
+    """An entry of that term is applied here, and the state of that epoch is committed, if there is no error."""
 
     term: int
+    epoch: int
     future: RaftFuture[int]
 
 
@@ -103,6 +105,7 @@ class Keeper:
         self._clock = ListeningClock(runtime)
         self._term = 0  # the one in which we lead and judge; 0 = none
         self._is_ready = False
+        self._epoch = -1  # of the sessions, the latest that is known to be committed
         self._clients: dict[int, _Client] = {}
         self._ending: set[int] = set()
         self._queue: list[tuple[float, int]] = []  # a heap: not before then a session is silent
@@ -134,7 +137,9 @@ class Keeper:
         with self._lock:  # else its end could be sent off between two of these looks
             if not self._is_ready or self._term != self._raft.term or session in self._ending:
                 return None
-            return self._sessions.is_open(session, answered_below, ttl)
+            is_open = self._sessions.is_open(session, answered_below, ttl)
+            # Last: a restore may begin meanwhile.
+            return is_open if self._sessions.epoch == self._epoch else None
 
     # -- the thread ------------------------------------------------------------------------------
 
@@ -163,6 +168,8 @@ class Keeper:
         if term != self._term:
             self._start_over(term)
         elif self._is_ready:
+            if self._sessions.epoch != self._epoch:
+                self._confirm_state()
             self._take_in()
             self._ask_about(self._silent(now))
 
@@ -171,21 +178,26 @@ class Keeper:
         with self._lock:
             self._term, self._is_ready = term, False
             self._clients, self._ending, self._queue = {}, set(), []
-        if not term:
-            return
+        if term:
+            self._confirm_state()
+
+    def _confirm_state(self) -> None:
+        term, epoch = self._term, self._sessions.epoch
         try:
             future = self._raft.read_index(_READY_SECONDS)
         except RaftError:  # it is shut down
             return
-        future.add_done_callback(lambda _: self._inbox.put(_Ready(term, future)))
+        future.add_done_callback(lambda _: self._inbox.put(_Ready(term, epoch, future)))
 
     def _begin(self, event: _Ready) -> None:
         if event.term != self._term:
             return
         if event.future.exception() is not None or self._raft.term != event.term:
-            self._start_over(0)  # and again with the next look
-            return
+            if not self._is_ready:  # else ends may be under way, which must not be forgotten
+                self._start_over(0)
+            return  # the next look asks again
         with self._lock:
+            self._epoch = max(self._epoch, event.epoch)
             self._changes = -1
             self._is_ready = True
         self._take_in()

@@ -9,10 +9,11 @@ from contextlib import suppress
 from difflib import get_close_matches
 from itertools import islice
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from ..errors import RaftError, ReadTimeoutError, UnsupportedProtocolError
 from ..store import Store, check_command, commands, extensions
+from .fresh import read_fresh
 from .gateway import Gateway
 from .measuring import exposition
 from .messages import Answer, Refusal, Request, in_json, in_time
@@ -23,6 +24,8 @@ from .session_orders import SHORTEST_TTL
 from .session_routes import do, end_session, open_session, read
 from .verdict import DOWN, judge
 from .watching import as_json
+
+T = TypeVar("T")
 
 _PREFIX = "/v1/"
 _AT_ROOT = ("/metrics", "/status", "/health", "/ready")
@@ -95,16 +98,18 @@ def _store(gateway: Gateway) -> Store:
     return gateway.store
 
 
-async def _fresh(gateway: Gateway, request: Request) -> Store:
-    """The store, as old as the client allows."""
+async def _fresh(gateway: Gateway, request: Request, look: Callable[[Store], T]) -> T:
+    """What ``look`` finds in the store, as old as the client allows."""
     store = _store(gateway)
-    await gateway.refresh(request.seconds("max_age", 0.0, inf), request.timeout)
-    return store
+
+    async def at_once() -> T:
+        return look(store)
+
+    return await read_fresh(gateway, at_once, request.seconds("max_age", 0.0, inf), request.timeout)
 
 
 async def _get_key(gateway: Gateway, request: Request, key: str) -> Answer:
-    store = await _fresh(gateway, request)
-    entry = store.get(key)
+    entry = await _fresh(gateway, request, lambda store: store.get(key))
     if entry is None:
         raise Refusal(404, f"there is no key {key!r:.200}")
     headers = {
@@ -161,9 +166,9 @@ def _expectation(request: Request, key: str) -> dict[str, int]:
 
 
 async def _list_keys(gateway: Gateway, request: Request, name: str) -> Answer:
-    store = await _fresh(gateway, request)
     prefix, after = request.query.get("prefix", ""), request.query.get("after", "")
-    page = store.page(prefix, after, request.number("limit", 1000, 1, 10_000), 1 << 20)
+    limit = request.number("limit", 1000, 1, 10_000)
+    page = await _fresh(gateway, request, lambda store: store.page(prefix, after, limit, 1 << 20))
     found: dict[str, Any] = {"keys": [as_json(entry) for entry in page.entries], "index": page.index}
     if page.more:
         found["after"] = page.entries[-1].key

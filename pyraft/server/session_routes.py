@@ -7,6 +7,7 @@ from math import inf
 
 from ..errors import ConfigError
 from ..store.packing import pack, unpack
+from .fresh import read_fresh
 from .gateway import Gateway
 from .messages import MOST_BODY_BYTES, Answer, Refusal, Request, in_time
 from .reading import check_reads, is_query
@@ -44,10 +45,13 @@ async def read(gateway: Gateway, request: Request, name: str) -> Answer:
             reads = check_reads(reads)
         case _:
             raise ConfigError("the body is no [1, max_age, seen, [read, ...]] in msgpack")
-    await gateway.refresh(max_age, request.timeout, seen)
-    if any(map(is_query, reads)):
-        return _packed(await asyncio.to_thread(gateway.answer_reads, reads))
-    return _packed(gateway.answer_reads(reads))
+
+    async def look() -> Answers:
+        if any(map(is_query, reads)):
+            return await asyncio.to_thread(gateway.answer_reads, reads)
+        return gateway.answer_reads(reads)
+
+    return _packed(await read_fresh(gateway, look, max_age, request.timeout, seen))
 
 
 def session_id(text: str) -> int:

@@ -64,6 +64,7 @@ class Sessions(ConfigurationStore):
         self.fsm = fsm
         self._takes_batches = isinstance(fsm, BatchingFSM)
         self._table = SessionTable()
+        self._epoch = 0
 
     @property
     def open(self) -> Mapping[int, float]:
@@ -76,6 +77,11 @@ class Sessions(ConfigurationStore):
     def changes(self) -> int:
         """Another number whenever ``open`` may be different.  On any thread."""
         return self._table.changes
+
+    @property
+    def epoch(self) -> int:
+        """Another number as soon as a restore begins, before anything of it can be seen.  On any thread."""
+        return self._epoch
 
     @property
     def repeated(self) -> int:
@@ -117,6 +123,7 @@ class Sessions(ConfigurationStore):
 
     def restore(self, source: BinaryIO) -> None:
         """Replace the sessions and the inner state; one that was stored without sessions has none."""
+        self._epoch += 1
         table, rest = read(source)
         self.fsm.restore(rest)
         table.succeed(self._table)

@@ -1,0 +1,138 @@
+"""While the leader's state machine tries a backup that is then refused, no client is answered from that backup."""
+
+from __future__ import annotations
+
+import io
+from threading import Event
+
+import pytest
+
+from pyraft import RaftFuture, ReadTimeoutError, SnapshotFailedError
+from pyraft.client import Client
+from pyraft.server import Gateway
+from pyraft.server.keeper import Keeper, _Ready
+from pyraft.store import Sessions
+from tests.integration.clusters import PATIENCE, eventually
+from tests.server.clusters import ask, running
+
+
+class Trial:
+    """A server whose key was "old" at the time of its backup, and is "new"."""
+
+    def __init__(self, server):
+        self.server, self.has_it, self.may_go_on = server, Event(), Event()
+        ask(server, "PUT", "/v1/keys/k", b"old")
+        taken = server.raft.snapshot()
+        self._meta = taken.result(PATIENCE)
+        with taken.open() as source:
+            self._state = source.read()
+        assert ask(server, "PUT", "/v1/keys/k", b"new").status == 204
+
+    def begin(self):
+        self._restored = self.server.raft.restore(self._meta, io.BytesIO(self._state))
+        assert self.has_it.wait(PATIENCE)
+
+    def end(self):
+        self.may_go_on.set()
+        assert isinstance(self._restored.exception(PATIENCE), SnapshotFailedError)
+
+
+@pytest.fixture
+def trial(tmp_path, monkeypatch):
+    restore = Sessions.restore
+
+    def refuse_the_first(sessions, source):
+        restore(sessions, source)
+        if not trial.has_it.is_set():
+            trial.has_it.set()
+            trial.may_go_on.wait(PATIENCE)
+            raise ValueError("not this one")
+
+    monkeypatch.setattr(Sessions, "restore", refuse_the_first)
+    with running(tmp_path, size=1) as (server,):
+        trial = Trial(server)
+        yield trial
+        trial.may_go_on.set()
+
+
+def by_its_key(server):
+    return ask(server, "GET", "/v1/keys/k").body.decode()
+
+
+def in_a_list(server):
+    return ask(server, "GET", "/v1/keys").json["keys"][0]["value"]
+
+
+def by_a_client(server):
+    with Client(server.clients) as client:
+        return client.get("k").result(PATIENCE).value.decode()
+
+
+@pytest.mark.parametrize("read", [by_its_key, in_a_list, by_a_client])
+def test_a_read_that_it_overtakes_is_made_again(trial, read, monkeypatch):
+    refresh = Gateway.refresh
+
+    def overtaken(gateway, max_age=0.0, timeout=10.0, *seen):
+        if trial.has_it.is_set():
+            trial.may_go_on.set()
+        fresh = refresh(gateway, max_age, timeout, *seen)
+        if not trial.has_it.is_set():
+            eventually(fresh.done, "it is confirmed")
+            trial.begin()
+        return fresh
+
+    monkeypatch.setattr(Gateway, "refresh", overtaken)
+
+    assert read(trial.server) == "new"
+    trial.end()
+
+
+def test_a_read_whose_time_is_over_meanwhile_says_so(trial, monkeypatch):
+    fresh = trial.server._app.gateway.refresh()
+    fresh.result(PATIENCE)
+    monkeypatch.setattr(Gateway, "refresh", lambda *_: fresh)
+    monkeypatch.setattr(Gateway, "epoch", property(lambda _: object()))
+
+    answer = ask(trial.server, "GET", "/v1/keys/k?timeout=0.01")
+
+    assert answer.status == 503 and b"replaced" in answer.body
+
+
+def test_what_was_confirmed_of_the_state_before_it_does_not_count_for_it(trial):
+    trial.server._app.gateway.refresh().result(PATIENCE)
+    trial.begin()
+
+    with pytest.raises(ReadTimeoutError):
+        trial.server._app.gateway.refresh(max_age=3600.0, timeout=0.01).result(PATIENCE)
+
+
+def test_a_session_that_it_lacks_is_not_said_to_be_over(trial, monkeypatch):
+    gateway, judged, is_alive = trial.server._app.gateway, Event(), Keeper.is_alive
+    session = gateway.open_session(3600.0).result(PATIENCE).id
+    gateway.do(session).result(PATIENCE)
+
+    def watched(*arguments):
+        verdict = is_alive(*arguments)
+        judged.set()
+        return verdict
+
+    monkeypatch.setattr(Keeper, "is_alive", watched)
+    trial.begin()
+    heard = gateway.do(session, timeout=PATIENCE)
+    assert judged.wait(PATIENCE)
+    trial.end()
+
+    assert heard.exception(PATIENCE) is None
+
+
+def test_an_end_that_is_under_way_is_not_forgotten_when_the_trial_takes_long(trial):
+    gateway = trial.server._app.gateway
+    session, keeper = gateway.open_session(3600.0).result(PATIENCE).id, gateway._sessions._keeper
+    gateway.do(session).result(PATIENCE)
+    keeper._ending.add(session)
+    late = RaftFuture(keeper._runtime)
+    late.try_set_exception(ReadTimeoutError("the state machine is busy"))
+
+    keeper._begin(_Ready(keeper._term, gateway.epoch, late))
+
+    assert keeper._ending == {session}
