@@ -99,6 +99,7 @@ class Watches:
         self.is_over = False
         self._count = 0
         self._not_before = 0.0
+        self._confirmed_epoch = -1
         self._kept: dict[tuple[str, int, int], tuple[bytes, int]] = {}
         self._wholes: WeakValueDictionary[str, _Whole] = WeakValueDictionary()
         self._cancel = store.subscribe(self._ring)
@@ -196,8 +197,13 @@ class Watches:
                 continue
             has_all = cursor is not None and epoch == self._store.epoch and self._store.reaches(cursor)
             whole = None if has_all else await self._whole(prefix)
-            epoch = epoch if whole is None else whole.epoch
+            if whole is not None and not await self._confirm(whole.epoch):
+                await self._send_away(send)
+                return
             changes = self._store.changes(cursor, prefix) if whole is None else whole.changes
+            if self._store.epoch != (epoch if whole is None else whole.epoch):
+                continue  # replaced meanwhile: one of the two states may be a backup that is refused
+            epoch = epoch if whole is None else whole.epoch
             if changes is None:
                 if not await self.rest(news, send):
                     return
@@ -237,6 +243,17 @@ class Watches:
                     continue
             latest = self._wholes[prefix] = _Whole(self._store, prefix, now)
             return latest
+
+    async def _confirm(self, epoch: int) -> bool:
+        """Wait until the state of ``epoch`` is committed or gone; False = nobody says which.
+
+        Who was told of a backup that is then refused would resume from its index, and keep its keys.
+        """
+        if epoch != self._confirmed_epoch:
+            if not await self._contact.has_all():
+                return False
+            self._confirmed_epoch = epoch
+        return True
 
     def _never_was(self, index: int, history: int) -> bool:
         """Whether a cursor is of another cluster, or of what this one lost; once we hold all that was acknowledged."""

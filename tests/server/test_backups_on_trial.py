@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import io
+import json
+from contextlib import closing
+from dataclasses import replace
+from http.client import HTTPConnection
 from threading import Event
 
 import pytest
 
-from pyraft import RaftFuture, ReadTimeoutError, SnapshotFailedError
+from pyraft import Log, RaftFuture, ReadTimeoutError, SnapshotFailedError
 from pyraft.client import Client
 from pyraft.server import Gateway
+from pyraft.server.contact import Contact
 from pyraft.server.keeper import Keeper, _Ready
-from pyraft.store import Sessions
+from pyraft.store import Sessions, Store, commands
 from tests.integration.clusters import PATIENCE, eventually
 from tests.server.clusters import ask, running
+from tests.threads import in_thread
 
 
 class Trial:
@@ -27,6 +33,14 @@ class Trial:
         with taken.open() as source:
             self._state = source.read()
         assert ask(server, "PUT", "/v1/keys/k", b"new").status == 204
+
+    def take_a_later_backup(self):
+        """One of a cluster that has come further."""
+        other, sink = Store(), io.BytesIO()
+        other.apply_batch([Log(1000, 1, data=commands.write({"k": b"foreign"}))])
+        other.snapshot().persist(sink)
+        self._state = sink.getvalue()
+        self._meta = replace(self._meta, index=1000, size=len(self._state))
 
     def begin(self):
         self._restored = self.server.raft.restore(self._meta, io.BytesIO(self._state))
@@ -136,3 +150,24 @@ def test_an_end_that_is_under_way_is_not_forgotten_when_the_trial_takes_long(tri
     keeper._begin(_Ready(keeper._term, gateway.epoch, late))
 
     assert keeper._ending == {session}
+
+
+def test_a_watch_is_told_nothing_of_it(trial, monkeypatch):
+    """Its client would resume from the backup's index, and keep the backup's keys for good."""
+    trial.take_a_later_backup()
+    told, has_all, asks = [], Contact.has_all, Event()
+    monkeypatch.setattr(Contact, "has_all", lambda contact: (asks.set(), has_all(contact))[1])
+    host, port = trial.server.clients.rsplit(":", 1)
+    with closing(HTTPConnection(host, int(port), timeout=PATIENCE)) as connection:
+        connection.request("GET", "/v1/watch")
+        events = (json.loads(line[5:]) for line in connection.getresponse() if line.startswith(b"data:"))
+        assert next(events)["puts"][0]["value"] == "new"
+        heard = in_thread(lambda: told.append(next(events)))
+
+        asks.clear()
+        trial.begin()
+        eventually(lambda: told or asks.is_set(), "the watch has seen the backup")
+        trial.end()
+
+        assert heard() is None
+    assert told[0]["whole"] and told[0]["puts"][0]["value"] == "new"
