@@ -446,6 +446,26 @@ def hold_next(cluster, server, is_meant, seconds):
     cluster.run_until(lambda: server.clock.held_after_read is None)
 
 
+def test_a_shutdown_may_complain_of_a_thread_that_a_fault_holds(busy):
+    leader = busy.leader()
+    hold_next(busy, leader, lambda task: "-beat-" in task.name, 20.0)
+    (held,) = [task for task in busy.scheduler.tasks(leader.group) if task.is_held and "-beat-" in task.name]
+
+    leader.raft.shutdown(0)
+    busy.run(15.0)
+
+    assert held.is_held and not any(task.name.endswith("-main") for task in busy.scheduler.tasks(held.group))
+
+
+def test_a_shutdown_may_not_complain_of_a_thread_that_hangs_by_itself(busy):
+    leader = busy.leader()
+    hold_next(busy, leader, lambda task: "-beat-" in task.name, 20.0)
+
+    with pytest.raises(Violation, match="does not end"):
+        busy.judge.logged_error(f"thread pyraft-{leader.id}-read does not end:\n")
+        busy.run(0.1)
+
+
 @pytest.mark.parametrize("by", ["its clock", "its disk"])
 def test_nothing_is_promised_to_commands_while_a_thread_is_still_held(busy, by):
     leader, _ = others(busy)

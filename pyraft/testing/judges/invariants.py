@@ -450,8 +450,17 @@ class Judge:
 
     def logged_error(self, text: str) -> None:
         """pyraft says that something went wrong."""
-        if not self.strangers.expects(text) and not self._is_about_unknown_leader(text):
+        if not (
+            self.strangers.expects(text)
+            or self._is_about_unknown_leader(text)
+            or self._is_about_held_thread(text)
+        ):
             self.broken("log", f"an error was logged: {text}")
+
+    def _is_about_held_thread(self, text: str) -> bool:
+        """A fault may hold a thread for longer than a shutdown waits for it."""
+        held = (task for task in self._cluster.scheduler.tasks() if task.is_held)
+        return any([text.startswith(f"thread {task.name} does not end") for task in held])
 
     def _is_about_unknown_leader(self, text: str) -> bool:
         """To who hears another leader, one that its own log does not name is like another cluster's.
