@@ -1,12 +1,15 @@
 """The running checksum: the same for one log however it came, another one for another log, and found anywhere."""
 
+import itertools
 import random
+import sys
 
 import pytest
 
 from pyraft.configuration import Configuration, Server, encode_configuration
 from pyraft.core.rules.election import START_OF_LOG, LogPosition
 from pyraft.core.rules.lineage import Mark, add_to_checksum, contradiction, decode_lineage
+from pyraft.core.runtime.compiled import is_compiled
 from pyraft.core.runtime.limits import Limits
 from pyraft.core.shared.node_log import NodeLog
 from pyraft.core.shared.running_checksum import RunningChecksum
@@ -237,3 +240,43 @@ def test_the_first_requests_after_a_start_need_no_more_than_a_piece_of_the_log(m
         read.clear()
         assert log.checksum.at(index) == add_to_checksum(0, entries("1" * index))
         assert len(read) <= 512
+
+
+def at_line(number, work, meanwhile):
+    """Run ``work``, and ``meanwhile`` before its line of that number; whether it had so many."""
+    lines = itertools.count()
+
+    def trace(frame, event, argument):
+        if event == "line" and next(lines) == number:
+            meanwhile()
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        work()
+    finally:
+        sys.settrace(before)
+    return next(lines) > number
+
+
+@pytest.mark.skipif(is_compiled(), reason="compiled code does not say when a line begins")
+@pytest.mark.parametrize("held", ["snapshot", "main"])
+def test_a_snapshot_has_one_count_or_none_while_the_leaders_is_taken_over(held):
+    """Where the one begins with the values of the other, the next start takes its own cluster for another."""
+    logs = entries("1" * 40)
+    end, theirs = LogPosition(1, 40), written(logs).checksum
+
+    def described_with_a_switch_at(line):
+        ours, said = RunningChecksum(lambda first, last, size: logs[first - 1 : last]), []
+        ours.begin(LogPosition(1, 20), b"")
+        ours.append(logs[20:], 1)
+        own = ours.upto(end)
+        threads = [lambda: said.append(ours.upto(end)), lambda: ours.take_over(end, theirs.lineage(end))]
+        if not at_line(line, *(threads if held == "snapshot" else reversed(threads))):
+            return False
+        assert said[0] in (own, theirs.upto(end), b""), decode_lineage(said[0])
+        assert ours.upto(end) == theirs.upto(end) != own
+        return True
+
+    assert len(list(itertools.takewhile(described_with_a_switch_at, itertools.count()))) > 10

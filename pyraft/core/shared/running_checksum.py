@@ -50,6 +50,7 @@ class RunningChecksum:
         self._term = 0  # of the last entry
         self._points = [_Point(0, 0, 0)]  # ascending; the last is the log's end
         self._thin_at = _FEWEST_TO_THIN
+        self._generation = 0  # odd while one count is being replaced by another
 
     # -- any thread ------------------------------------------------------------------------
 
@@ -86,8 +87,10 @@ class RunningChecksum:
 
     def upto(self, position: LogPosition) -> bytes:
         """The lineage of the log that ends at ``position``; empty if it is not known."""
+        generation = self._generation
         since, marks, here = self.since, self.marks, self._at_positions((position,))
-        if not here:
+        # Parts of two counts would be stored with a snapshot, and make its log look like another cluster's.
+        if not here or generation % 2 or generation != self._generation:
             return b""
         return encode_lineage(Lineage(since, tuple(m for m in marks if m.entry < position.index) + here))
 
@@ -124,6 +127,11 @@ class RunningChecksum:
     def begin(self, position: LogPosition, lineage: bytes) -> None:
         """Go on after ``position``, with what a snapshot of it says; from there on if that is nothing."""
         said = decode_lineage(lineage)
+        self._generation += 1
+        self._replace_count(position, said)
+        self._generation += 1
+
+    def _replace_count(self, position: LogPosition, said: Lineage | None) -> None:
         self._term = position.term
         marks = () if said is None else said.marks
         here = [mark for mark in marks if mark.entry == position.index]
