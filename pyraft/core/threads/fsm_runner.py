@@ -250,7 +250,9 @@ class FsmRunner:
     # reads
 
     def _finish_reads(self) -> None:
-        """Finish the reads whose index is applied."""
+        """Finish the reads whose index is applied, unless another state waits in the inbox."""
+        if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:
+            return  # callers look on their own threads, and would find that one, which may never be committed
         later = []  # until the end they all stay in self._reads, for whoever takes over from a stuck callback
         for read in self._reads:
             if read.target < self._restored_at:

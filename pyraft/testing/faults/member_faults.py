@@ -283,6 +283,8 @@ class Reads(Askers):
             reply = ask(
                 cluster, server, Kind.READ, lambda raft: raft.read_index(seconds), _PATIENCE, look=look
             )
+            if reply.is_overtaken:
+                return  # no server can know when its program looks: docs/reads.md
         if reply.error is None and isinstance(fsm, KvFsm):
             cluster.history.append(
                 Operation(name, key, ("get",), reply.looked, reply.asked_at, reply.looked_at)

@@ -61,6 +61,10 @@ class FsmWatch:
                 if skipped.type is LogType.COMMAND:
                     self._broken("I5", f"{server.id} applied entry {index} and never entry {skipped.index}")
         seen.applied = index
+        if server.raft is not None:
+            context = server.raft._node.context
+            seen.trial_waited = context.fsm.is_on_trial
+            seen.snapshot_waited = context.state.log.snapshot.index
         seen.results[index] = result
         if len(seen.results) > _RESULTS:
             del seen.results[next(iter(seen.results))]
@@ -109,6 +113,7 @@ class FsmWatch:
         if server.raft is None:
             return
         seen = self._known.seen(server.id)
+        seen.trial_waited = False
         seen.applied = server.raft.applied_index if meta is None else meta.index
         if seen.applied == server.raft.applied_index:
             self._judge.scout.reached("backup taken back")

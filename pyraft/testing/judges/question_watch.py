@@ -97,6 +97,7 @@ class Asked:
         voters: of the configuration in force at the server.
         is_grown_up: it may stand, as far as its past is concerned.
         at: when that was.
+        restores: ``Seen.restores`` of the server at the answer.
     """
 
     def __init__(self, cluster: SimCluster, server: SimServer, kind: Kind, target: str | None) -> None:
@@ -116,6 +117,7 @@ class Asked:
         self.is_grown_up = seen.ballot.newborn is None
         self.at = judge.timekeeper.instant(server.id)
         self.is_done = False
+        self.restores = 0
         self.future: Future[Any] | None = None
 
 
@@ -181,6 +183,7 @@ class QuestionWatch:
             self._open[asked.kind].remove(asked)
         error = future.exception(0)
         judge = self._cluster.judge
+        asked.restores = judge.seen(asked.server.id).restores
         if error is not None:
             if not isinstance(error, (*_SENSIBLE[asked.kind], RaftShutdownError)):
                 self._broken("I11", f"a {what} failed with {error!r}")
@@ -255,6 +258,12 @@ class QuestionWatch:
         applied = 0 if raft is None else raft.applied_index  # the state machine may not have got it yet
         if judge.restores.is_stranded(seen.disk, judge.committed, applied):
             self._broken("I13", f"{id} may read from a snapshot from outside that is not committed")
+        # On any other thread the answer may be older than the FSM's last one.
+        is_fsm = self._cluster.scheduler.current.name.endswith("-fsm")
+        if is_fsm and (seen.trial_waited or seen.snapshot_waited > applied):
+            self._broken(
+                "I13", f"{id} may read, and has long known that its FSM is about to get another state"
+            )
         for log in judge.committed[seen.applied + 1 : index + 1]:
             if log.type is LogType.COMMAND:
                 self._broken("I13", f"{id} may read at entry {index}, and its FSM has not got {log.index}")

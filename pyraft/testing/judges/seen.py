@@ -28,6 +28,9 @@ class Seen:
         role, goes_by, commit, applied: role, ballot and indexes as the present incarnation publishes
             them.
         results: what its FSM answered, by index.
+        restores: how often its FSM began to take another state.
+        trial_waited, snapshot_waited: whether a backup, and of which index a snapshot, was on its way to the FSM when
+            that last answered a command.
         stored_unacked: entries are durable that it has not acknowledged yet.
         latest_step, steps: the latest durable step, None before the first, and how many there were.
         stood_in_vain: how often it was a candidate, and then a follower.
@@ -55,6 +58,9 @@ class Seen:
         self.commit = 0
         self.applied = 0
         self.results: dict[int, Any] = {}
+        self.restores = 0
+        self.trial_waited = False
+        self.snapshot_waited = 0
         self.stored_unacked = False
         self.gave_up_stranded = False
         self.wrote_for = 0.0  # seconds that its latest write as a leader took

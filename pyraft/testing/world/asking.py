@@ -26,6 +26,7 @@ class Reply:
         future: what the question made, if it did.
         error: None once it succeeded; TimeoutError while there is no answer.
         looked: what ``look`` returned.
+        is_overtaken: between the answer and the end of ``look`` the state machine began to take another state.
         asked_at: the instant of the question.
         looked_at: the instant at which ``look`` had returned, 0 before.
     """
@@ -35,6 +36,7 @@ class Reply:
         self.value: Any = None
         self.error: BaseException | None = TransportError("connection refused")
         self.looked: Any = None
+        self.is_overtaken = False
         self.asked_at = 0.0
         self.looked_at = 0.0
 
@@ -72,6 +74,7 @@ def ask(
             reply.value = future.result(patience)
             reply.looked = look()
             reply.looked_at = cluster.now
+            reply.is_overtaken = asked.is_done and asked.restores != cluster.judge.seen(server.id).restores
             reply.error = None
         except Exception as error:
             reply.error = error

@@ -49,6 +49,7 @@ def watch_fsm(cluster: SimCluster, server: SimServer, fsm: FSM, runtime: SimRunt
         runtime.enter()
         if isinstance(source, SnapshotReader):
             cluster.judge.restoring(server, source.meta)
+        cluster.judge.seen(server.id).restores += 1
         own_restore(source)
         if isinstance(source, SnapshotReader):
             cluster.judge.restored(server, source.meta)

@@ -1139,6 +1139,20 @@ _READS_AND_TRANSFERS = [
         "dissertation §6.4, step 4: wait until the state machine has got that far",
     ),
     Mutant(
+        "read-answered-with-a-backup-right-behind-it",
+        "core/threads/fsm_runner.py",
+        "        if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:\n",
+        "        if self._fsm_log.snapshot.index > self.applied_index:\n",
+        "docs/reads.md: who looks after the answer finds no backup that the server had begun to restore",
+    ),
+    Mutant(
+        "read-answered-with-a-snapshot-right-behind-it",
+        "core/threads/fsm_runner.py",
+        "        if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:\n",
+        "        if self.is_on_trial:\n",
+        "docs/reads.md: a leader's snapshot may be a backup that is never committed",
+    ),
+    Mutant(
         "read-at-the-own-commit-index",
         "core/threads/reads.py",
         '            return ReadTimeoutError("no leader is known")\n',
