@@ -91,7 +91,7 @@ def stalled_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def restoration(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """The state is replaced while commands are committed."""
+    """The state is replaced while commands are committed, and often while readers wait for a state machine."""
     cluster = stage.cluster
     state = draw_state(cluster, leader, rng, f"restored.{len(cluster.strikes)}")
     if state is None:
@@ -103,5 +103,20 @@ def restoration(stage: Stage, leader: SimServer, rng: Random) -> None:
         cluster.network.slow(follower.address, leader.address, late)
     stage.command(leader, 10, apart=0.002)
     stage.pause(rng.random() * 0.01)
+    _read_behind(stage, leader, cluster.scheduler.fresh_random("readers at a restore"))
     stage.stumble(leader, ["snap", "snap", "fsm", "main"], rng)
     restore(cluster, leader, state, read_takes=rng.choice([0.0, 0.001]), as_backup=rng.random() < 0.5)
+
+
+def _read_behind(stage: Stage, leader: SimServer, rng: Random) -> None:
+    """Perhaps let reads be confirmed at the leader and a follower, whose state machines are far from there."""
+    if rng.random() < 0.5:
+        return
+    slow = [leader, rng.choice(stage.followers(leader) or [leader])]
+    for server in slow:
+        server.fsm_delay = 0.003 if server is leader else 0.03  # a follower's snapshot comes much later
+    stage.command(leader, 10)
+    stage.pause(0.01)
+    for server in slow:
+        stage.ask(server, Kind.READ, lambda raft: raft.read_index())
+    stage.pause(0.005)
