@@ -8,6 +8,7 @@ import pytest
 
 from pyraft.core.rules.election import Ballot
 from pyraft.core.shared import state
+from pyraft.testing import SimCluster, Violation
 from pyraft.testing.__main__ import main
 from pyraft.testing.campaign.replay import story
 from pyraft.testing.campaign.shrink import shrink, size_of
@@ -106,6 +107,19 @@ def test_shrinking_keeps_the_one_strike_without_which_nothing_fails(forgotten_vo
     before, after = size_of(CRASHES, whole), size_of(shrunk.scenario, shrunk.result)
     assert after["operations"] == 0 < before["operations"]
     assert shrunk.scenario.seconds < CRASHES.seconds  # though it may fail only in the end that every run has
+
+
+def test_settings_that_are_valid_only_together_stay_together(monkeypatch):
+    quick = {"heartbeat_timeout": 0.1, "election_timeout": 0.1, "leader_lease_timeout": 0.05}
+    scenario = Scenario(seed=1, servers=1, seconds=0.05, config={**quick, "pre_vote": False})
+
+    def fail_if_quick(cluster):
+        if cluster.config.election_timeout == 0.1:
+            raise Violation("I14", "only with short timeouts")
+
+    monkeypatch.setattr(SimCluster, "check", fail_if_quick)
+
+    assert shrink(scenario, seconds=60).scenario.config == quick
 
 
 def test_time_that_is_up_leaves_what_was_found_so_far(forgotten_votes):

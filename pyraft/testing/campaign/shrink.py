@@ -232,7 +232,10 @@ class _Shrinker:
 
     def _try(self, what: str, **changes: object) -> bool:
         """Whether the scenario fails the same way with ``changes``; then it is the best so far."""
-        candidate: Scenario = replace(self._best, **changes)  # type: ignore[arg-type]
+        try:
+            candidate: Scenario = replace(self._best, **changes)  # type: ignore[arg-type]
+        except ConfigError:  # as one timeout without those that it has to fit
+            return False
         if candidate == self._best:
             return False
         if monotonic() >= self._until:
