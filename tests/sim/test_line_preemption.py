@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import subprocess
 import sys
@@ -54,6 +55,14 @@ def enter_and_leave(times):
         with guarded():
             pass
 """
+
+
+@pytest.fixture(autouse=True)
+def without_collections():
+    """As in ``SimCluster.run``: the ``__del__`` of what earlier tests left has lines, too."""
+    gc.disable()
+    yield
+    gc.enable()
 
 
 def production_code(name="count"):
