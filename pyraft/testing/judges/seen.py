@@ -29,8 +29,8 @@ class Seen:
             them.
         results: what its FSM answered, by index.
         restores: how often its FSM began to take another state.
-        trial_waited, snapshot_waited: whether a backup, and of which index a snapshot, was on its way to the FSM when
-            that last answered a command.
+        trial_waited: a backup was on its way to the FSM when that last answered a command.
+        snapshot_waited: the index of the newest snapshot then; above what is applied, it was on its way, too.
         stored_unacked: entries are durable that it has not acknowledged yet.
         latest_step, steps: the latest durable step, None before the first, and how many there were.
         stood_in_vain: how often it was a candidate, and then a follower.
