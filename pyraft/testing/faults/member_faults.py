@@ -302,9 +302,10 @@ class AskAtThaw(ThawAtCommit):
 
     def act(self, plot: Plot, rng: random.Random) -> None:
         cluster, old = plot.cluster, _next_leader(plot)
-        if old.is_frozen or old.raft is None or not leads(old):
+        raft = old.raft
+        if old.is_frozen or raft is None or not leads(old):
             return
-        term = old.raft.term
+        term = raft.term
         self._spawn(
             cluster, old, [(Kind.VERIFY, _verify)]
         )  # its proof is on the way, and proves only this one

@@ -92,10 +92,11 @@ class SnapshotInTheMiddle(Adversary):
 
     @staticmethod
     def _is_between(leader: SimServer, peer: SimServer) -> bool:
-        if leader.raft is None or peer.raft is None or not leads(leader):
+        leading, following = leader.raft, peer.raft
+        if leading is None or following is None or not leads(leader):
             return False
-        applied, last = leader.raft.applied_index, peer.disk.last_index
-        return peer.raft.commit_index < applied < last and _term_at(peer, last) == _term(leader)
+        applied, last = leading.applied_index, peer.disk.last_index
+        return following.commit_index < applied < last and _term_at(peer, last) == _term(leader)
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():

@@ -18,7 +18,8 @@ class SimServer:
     """One server, through all its restarts.
 
     Attributes:
-        raft: the present incarnation's handle, None while it is down or still opening.
+        raft: the present incarnation's handle, None while it is down or still opening.  A task takes it once:
+            with ``preempt_lines`` the server can crash during any look, even at ``raft.state``.
         fsm: the present incarnation's state machine.
         group: the tasks of the present incarnation.
     """
