@@ -135,6 +135,7 @@ class MessageWatch:
                     "office", f"{server.id}, in term {term}, obeys an order to stand of term {request.term}"
                 )
         if isinstance(response, AppendEntriesResponse) and isinstance(request, AppendEntriesRequest):
+            self.refusals.heard_leader(self._cluster.now, server.id, request.header.id)
             if response.term > seen.ballot.term:
                 self._broken("I8", f"{server.id} answers in term {response.term}; disk: {seen.ballot}")
             if response.success:

@@ -12,7 +12,9 @@ off by one.  The kinds:
 6. a server that comes back to a cluster in which nothing happens;
 7. counters that are not 0 when nothing is under way;
 8. crashes between two durable steps;
-9. servers that speak and hear nobody.
+9. servers that speak and hear nobody;
+10. votes that are refused until nobody leads, where the verdict has to say who refused whom, and why.  These came
+    after their judge.
 
 What is not here, because another line makes it harmless: a leader that notes only the latest question as the one whose
 answers to wait for (``ReadRounds.look`` notes the oldest again right away).
@@ -304,6 +306,30 @@ _DEAF = [
     ),
 ]
 
+_REFUSALS = [
+    Mutant(
+        "pre-vote-refused-for-a-vote-of-an-earlier-term",
+        "core/rules/election.py",
+        "    return last <= candidate_last\n",
+        "    return last <= candidate_last and ballot.voted_for in (None, candidate)\n",
+        "10: a condition is copied from the vote, without the step to the candidate's term that comes before it there",
+    ),
+    Mutant(
+        "pre-vote-asks-for-a-later-and-a-longer-log",
+        "core/rules/election.py",
+        "    return last <= candidate_last\n",
+        "    return last.term <= candidate_last.term and last.index <= candidate_last.index\n",
+        "10: a comparison is spelled out wrongly, and a long old log and a short new one refuse each other",
+    ),
+    Mutant(
+        "refused-pre-vote-hides-the-later-term",
+        "core/rpc_handlers.py",
+        "    term = request.term if granted else state.ballot.term\n",
+        "    term = min(request.term, state.ballot.term) if not granted else request.term\n",
+        "10: who has the best log and an old term never learns why it is refused",
+    ),
+]
+
 BY_KIND: tuple[Mutant, ...] = (
     *_LIMITS,
     *_LOST_SERVERS,
@@ -314,4 +340,5 @@ BY_KIND: tuple[Mutant, ...] = (
     *_COUNTERS,
     *_CRASHES,
     *_DEAF,
+    *_REFUSALS,
 )

@@ -1,4 +1,4 @@
-"""Planted bugs of the nine kinds of by_kind.py, written by a model that had not read the simulator."""
+"""Planted bugs of the first nine kinds of by_kind.py, written by a model that had not read the simulator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""More planted bugs, three of each kind of by_kind.py, written by a model that had not read the simulator."""
+"""More planted bugs, three each of kinds 1 to 9 of by_kind.py, by a model that had not read the simulator."""
 
 from __future__ import annotations
 
