@@ -79,14 +79,17 @@ def test_who_refuses_for_no_reason_is_not_said_to_hear_a_leader_that_is_long_dea
     leader = cluster.leader()
     monkeypatch.setattr(rpc_handlers, "would_vote", lambda *_: False)
     cluster.crash(leader, power_loss=True)
+    crashed_at = cluster.now
 
     with pytest.raises(Violation, match="I14") as caught:
         Survival(cluster, cluster.judge.broken)._check_goes_on("while they stand")
 
     told = re.findall(
-        rf"(n\d) to (n\d) at .* refused: nothing on its disk .* leader, {leader.id}, ([\d.]+) s before",
+        rf"(n\d) to (n\d) at ([\d.]+): .* refused: nothing on its disk .* leader, {leader.id}, ([\d.]+) s before",
         str(caught.value),
     )
     first, second = sorted(set(cluster.servers) - {leader.id})
-    assert {(voter, candidate) for voter, candidate, _ in told} == {(first, second), (second, first)}
-    assert all(float(silence) > QUICK.heartbeat_timeout for *_, silence in told)
+    assert {(voter, candidate) for voter, candidate, *_ in told} == {(first, second), (second, first)}
+    for *_, at, silence in told:
+        assert float(silence) > QUICK.heartbeat_timeout
+        assert float(at) - float(silence) == pytest.approx(crashed_at, abs=QUICK.heartbeat_timeout)
