@@ -11,9 +11,9 @@ from ..errors import ConfigError, SnapshotFailedError
 from ..snapshots.backup_file import check_backup, read_backup, save_backup
 from ..snapshots.base import SnapshotMeta
 from .asking import confirm
-from .ending import DAMAGED, DONE, NOT_APPLIED, UNKNOWN, USAGE, End
+from .ending import DAMAGED, DONE, NOT_APPLIED, USAGE, End
 from .entries import members_text
-from .http import Answer, Servers
+from .http import Servers
 from .progress import Progress, size_of
 from .rounds import CODES, code_of
 from .tables import printable, say, say_json
@@ -77,10 +77,8 @@ def restore(options: Namespace) -> int:
     size = os.path.getsize(options.file)
     with open(options.file, "rb") as file, Progress("restore", size) as progress:
         answer = servers.upload(place, "/v1/backup", progress.reading(file), size, _SILENCE_SECONDS)
-    if answer.is_page("PUT"):
-        raise End(UNKNOWN, "somebody answers with a page, and perhaps a server of pyraft's is behind it")
     if answer.status >= 300:
-        raise End(_code_of(answer), answer.error)
+        raise End(code_of(answer.status, _CODES), answer.error)
     if options.json:
         say_json({"file": options.file, "index": meta.index, "bytes": meta.size, "leader": id})
     else:
@@ -124,12 +122,6 @@ def _check(path: str) -> SnapshotMeta:
         ) from error
     except OSError as error:
         raise End(USAGE, f"{printable(path)} cannot be read: {error.strerror}") from error
-
-
-def _code_of(answer: Answer) -> int:
-    if answer.status == 503 and not answer.is_of_server:  # proxies say so when a server dies on the way
-        return UNKNOWN
-    return code_of(answer.status, _CODES)
 
 
 def _described(meta: SnapshotMeta) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 import time
@@ -56,17 +57,17 @@ class Answer:
         return self.status == 200 and (is_full or self.headers.get_content_type() == "text/html")
 
     @property
-    def is_of_server(self) -> bool:
-        """Whether a server of pyraft's refuses, and not something in front of it."""
-        try:
-            return "error" in self.json()
-        except (ValueError, TypeError):
-            return False
+    def details(self) -> dict[str, Any]:
+        """The fields of an error body in JSON."""
+        with suppress(ValueError, RecursionError):
+            if isinstance(found := self.json(), dict):
+                return found
+        return {}
 
     @property
     def error(self) -> str:
         """What went wrong, in words."""
-        if self.is_of_server:
+        if "error" in self.details:
             return str(self.json()["error"])
         return self.body[:500].decode(errors="replace").strip() or f"status {self.status}"
 
@@ -120,12 +121,17 @@ class Servers:
             for place in list(self._places):
                 left = max(deadline - time.monotonic(), 0.1, patience)
                 target = f"{path}{'&' if '?' in path else '?'}timeout={left:.3f}"
+                nonce = os.urandom(8).hex()
+                if method != "GET":
+                    target += f"&receipt={nonce}"
                 try:
                     answer = self._ask_one(place, method, target, body, headers, left)
                 except ConnectionError as error:
                     trouble = str(error)
                     self._places.append(self._places.pop(0))  # the next command begins with another one
                     continue
+                if method != "GET":
+                    self._check_origin(place, answer, nonce, is_add="?add=" in path)
                 if answer.status < 300:
                     if not answer.is_page(method):
                         return answer
@@ -135,13 +141,36 @@ class Servers:
                 if answer.status != 503:
                     continue
                 trouble = answer.error
-                # Proxies say so when a server dies on the way.
-                if method != "GET" and not answer.is_of_server:
-                    raise End(UNKNOWN, f"{trouble}. It may have been done")
             asked.end()
             if time.monotonic() + _PAUSE >= deadline:
                 raise asked.over(trouble if asked.has_hope else trouble + self._hint)
             time.sleep(_PAUSE)
+
+    def _check_origin(self, place: tuple[str, int], answer: Answer, nonce: str, is_add: bool = False) -> None:
+        """Exit with UNKNOWN unless the response to a write comes from a pyraft server rather than a proxy."""
+        if answer.status < 300:
+            is_ours = bool(re.fullmatch(rb"-?\d{1,20}\n", answer.body)) if is_add else answer.status == 204
+        else:
+            is_ours = answer.details.get("receipt") == f"{nonce} {answer.status}" or (
+                answer.status not in (408, 429, 503)
+                and "error" in answer.details
+                and answer.details.keys() <= {"error", "found", "leader"}
+                and self._predates_receipts(place)
+            )
+        if not is_ours:
+            raise End(
+                UNKNOWN,
+                f"{_shown(place)} returned status {answer.status}, possibly from a proxy: {answer.error}. It may have "
+                f"been done",
+            )
+
+    def _predates_receipts(self, place: tuple[str, int]) -> bool:
+        nonce = os.urandom(8).hex()
+        try:
+            answer = self._ask_one(place, "GET", f"/v1/{nonce}?receipt={nonce}", b"", None, _CONNECT_SECONDS)
+        except ConnectionError:
+            return False
+        return [*answer.details] == ["error"] and answer.error.endswith(f"/v1/{nonce}'")
 
     def _ask_one(
         self,
@@ -263,12 +292,16 @@ class Servers:
         connection.blocksize = _PIECE_BYTES
         with closing(connection):
             connection.sock.settimeout(silence)
-            is_sent = False
+            is_sent, nonce = False, os.urandom(8).hex()
+            path += f"?receipt={nonce}"
             try:
                 with suppress(ConnectionError):  # it may have refused before the end, and says so
                     connection.request("PUT", path, body, {**self._headers, "content-length": str(size)})
                     is_sent = True
-                return Answer(connection.getresponse())
+                answer = Answer(connection.getresponse())
+                if is_sent or answer.status < 300:  # a server restores nothing from a part of a backup
+                    self._check_origin(place, answer, nonce)
+                return answer
             except (OSError, HTTPException) as error:
                 text = _silence(place, error)
                 if is_sent:

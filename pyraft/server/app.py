@@ -25,7 +25,19 @@ from ..fsm import FSM
 from ..raft import Raft
 from .gateway import Gateway
 from .guard import Guard
-from .messages import Answer, Budget, Gone, Receive, Refusal, Request, Scope, Send, in_json, write
+from .messages import (
+    Answer,
+    Budget,
+    Gone,
+    Receive,
+    Refusal,
+    Request,
+    Scope,
+    Send,
+    in_json,
+    receipt_for,
+    write,
+)
 from .news import serve_news
 from .orders import NotFoundError, WrongCommandError
 from .reading import NO_STORE
@@ -76,6 +88,7 @@ class App:
         is_change = False
         label, now = "none", asyncio.get_running_loop().time
         began = now()
+        query = scope.get("query_string", b"")
         try:
             request = Request(scope, receive, self._budget)
             route, name = find_route(request)
@@ -99,7 +112,7 @@ class App:
         except Gone:
             return
         except Exception as error:
-            answer = _answer_to(error)
+            answer = _answer_to(error, query)
         finally:
             if request is not None:
                 request.close()
@@ -113,7 +126,7 @@ class App:
         except Refusal as refusal:
             # Nobody may be told to repeat what was done.
             unknown = OutcomeUnknownError(f"it may have been done, and {refusal}")
-            await write(send, _answer_to(unknown if is_change else refusal), None, self._budget)
+            await write(send, _answer_to(unknown if is_change else refusal, query), None, self._budget)
 
     async def _stream(self, request: Request, name: str, receive: Receive, send: Send) -> None:
         """Changes of keys; or, with the id of a session, what is lent to it."""
@@ -132,6 +145,7 @@ class App:
     def _tell_whereabouts(self, answer: Answer) -> None:
         """Clients that send much save the way over another member, and all learn in time that there are others."""
         answer.headers["pyraft-members"] = str(self.gateway.members_index())
+        answer.headers["pyraft-receipts"] = "1"  # lets a client distrust later errors that have no receipt
         leader = self.gateway.leader_clients()
         if leader is not None and leader.isascii() and leader.isprintable():
             answer.headers["pyraft-leader"] = leader
@@ -163,10 +177,11 @@ _STATUS: list[tuple[type[Exception], int]] = [
 ]
 
 
-def _answer_to(error: Exception) -> Answer:
+def _answer_to(error: Exception, query: bytes = b"") -> Answer:
     """What a client hears of ``error``."""
     if isinstance(error, Refusal):
-        return in_json(error.status, {"error": str(error), **error.more}, error.headers)
+        body = {"error": str(error), **error.more, **receipt_for(query, error.status)}
+        return in_json(error.status, body, error.headers)
     status = next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
     if isinstance(error, RaftShutdownError):
         status = 504 if error.outcome_unknown else 503
@@ -179,4 +194,6 @@ def _answer_to(error: Exception) -> Answer:
     # Their own keys, and their state machine's words.
     is_theirs = isinstance(error, ConflictError | CommandFailedError)
     text = str(error) if is_theirs else in_commands(str(error))
-    return in_json(status, {"error": text or type(error).__name__, **more}, headers)
+    return in_json(
+        status, {"error": text or type(error).__name__, **more, **receipt_for(query, status)}, headers
+    )

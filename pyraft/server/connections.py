@@ -6,6 +6,7 @@ Needs the extra ``server``.
 from __future__ import annotations
 
 import asyncio
+import json
 import resource
 import socket
 from collections.abc import Mapping
@@ -15,7 +16,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from .first_line import encoded
 from .inherited import forget_accepted, note_accepted
-from .messages import NAMES
+from .messages import NAMES, receipt_for
 from .offers import Parser
 
 MOST_CONNECTIONS = 2048
@@ -71,7 +72,9 @@ class Connection(HttpToolsProtocol):
     def data_received(self, data: bytes) -> None:
         """Parse on, unless the head gets too long, or what stands behind a body: all of it is kept."""
         if self._is_refused:
-            self._refuse(b"503 Service Unavailable", b"too many connections are open: ask another member")
+            self._refuse(
+                b"503 Service Unavailable", b"too many connections are open: ask another member", data
+            )
             return
         self._has_moved = False
         super().data_received(encoded(data) if self._is_between else data)
@@ -106,9 +109,10 @@ class Connection(HttpToolsProtocol):
                 b"this is no request of HTTP/1.1. If there is a blank in the address, write %20",
             )
 
-    def _refuse(self, status: bytes, text: bytes) -> None:
+    def _refuse(self, status: bytes, text: bytes, request: bytes = b"") -> None:
         if not self.transport.is_closing():
-            body = b'{"error": "%b"}\n' % text
+            receipt = receipt_for(request.partition(b"\n")[0], int(status[:3]))
+            body = json.dumps({"error": text.decode(), **receipt}).encode() + b"\n"
             again = b"retry-after: 1\r\n" if status.startswith(b"503") else b""
             head = (
                 b"HTTP/1.1 %b\r\n" + again + b"connection: close\r\ncontent-type: application/json\r\n"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -31,6 +32,17 @@ _DRAIN_BYTES = 64 * 1024 * 1024
 LONGEST_TIMEOUT = 60.0
 _GRACE_SECONDS = 0.5
 """So much later than its client's patience ends a command is given up here, if nobody else has said why."""
+_RECEIPT = re.compile(rb"(?:^|[?&])receipt=([0-9a-f]{16,64})")
+
+
+def receipt_for(target: bytes, status: int) -> dict[str, str]:
+    """Return the ``receipt`` field of an error body, or nothing if the request's ``target`` has no nonce.
+
+    A proxy that loses the response to an applied write can return any status and body, but not this one. Clients
+    that send no nonce must not get the field: they take a body with additional keys for a proxy's.
+    """
+    nonce = _RECEIPT.search(target)
+    return {} if nonce is None else {"receipt": f"{nonce[1].decode()} {status}"}
 
 
 class Refusal(Exception):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -23,7 +24,10 @@ from tests.ports import free_ports
 
 @contextmanager
 def proxy(*statuses, body=b"", kind="application/json", length=None):
-    """Something in front of the servers that answers itself: one status after the other, and the last for ever."""
+    """Something in front of the servers that answers itself: one status after the other, and the last for ever.
+
+    With the body ``REFUSAL`` it stands for a member, and adds a receipt if the request asks for one.
+    """
     coming = [*statuses]
 
     class Handler(BaseHTTPRequestHandler):
@@ -35,15 +39,18 @@ def proxy(*statuses, body=b"", kind="application/json", length=None):
             self.do_GET()
 
         def do_GET(self):
-            self.send_response(coming.pop(0) if len(coming) > 1 else coming[0])
+            status, content = coming.pop(0) if len(coming) > 1 else coming[0], body
+            if body is REFUSAL and (nonce := re.search(r"receipt=(\w+)", self.path)):
+                content = json.dumps(json.loads(body) | {"receipt": f"{nonce[1]} {status}"}).encode()
+            self.send_response(status)
             self.send_header("location", "https://127.0.0.1/")
             self.send_header("content-type", kind)
             if length is None:
-                self.send_header("content-length", str(len(body)))
+                self.send_header("content-length", str(len(content)))
             else:
                 self.send_header("transfer-encoding", length)
             self.end_headers()
-            self.wfile.write(body)
+            self.wfile.write(content)
 
         def log_message(self, *arguments):
             pass
@@ -63,23 +70,20 @@ def proxy(*statuses, body=b"", kind="application/json", length=None):
 )
 def test_what_a_proxy_says_is_no_success(status, code):
     with proxy(status) as place:
-        assert main(["put", "colour", "red", "--servers", place]) == code
+        assert main(["put", "colour", "red", "--servers", place]) == 4
         if status != 503:  # for which it waits
             assert main(["watch", "--servers", place]) == code
 
 
-@pytest.mark.parametrize(
-    ("status", "code"),
-    [(200, 4), (307, 3), (404, 2), (408, 3), (413, 2), (429, 3), (502, 4), (503, 4), (504, 4), (524, 4)],
-)
-def test_what_a_proxy_says_of_a_restore_does_not_have_it_repeated_blindly(status, code, tmp_path, capsys):
+@pytest.mark.parametrize("status", [200, 307, 404, 408, 413, 429, 502, 503, 504, 524])
+def test_what_a_proxy_says_of_a_restore_does_not_have_it_repeated_blindly(status, tmp_path, capsys):
     file = tmp_path / "a.backup"
     save_backup(SnapshotMeta("1-1", 1, 1, Configuration.of_voters({"n1": "n1:1"}), 1, 0), io.BytesIO(), file)
     cluster = {"leader": "n1", "asked": "n1", "id": "n1", "members": [{"id": "n1", "address": "n1:1"}]}
     with proxy(
         200, 200, status, body=json.dumps(cluster).encode()
     ) as place:  # who leads, who is there, and then
-        assert main(["restore", str(file), "--yes", "--servers", place]) == code
+        assert main(["restore", str(file), "--yes", "--servers", place]) == 4
     assert not capsys.readouterr().out
 
 
@@ -116,7 +120,7 @@ def test_an_empty_token_is_none(token):
 
 
 def test_where_tokens_are_being_replaced_a_member_that_knows_ours_is_found(capsys):
-    with proxy(401) as old, proxy(204) as new:
+    with proxy(401, body=REFUSAL) as old, proxy(204) as new:
         assert main(["put", "colour", "red", "--servers", f"{old},{new}"]) == 0
         assert main(["put", "colour", "red", "--servers", old]) == 2
     assert f"pyraft: {old}: " in capsys.readouterr().err
