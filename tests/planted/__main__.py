@@ -13,12 +13,17 @@ from pathlib import Path
 
 from tests.sim.mutants.mutant import Mutant
 from tests.sim.mutants.planting import PROJECT, copy_library
+from tests.sim.mutants.staleness import reference_error
 
 from .catalogue import SUITES
 
 HANGS = 300
 """Seconds after which tests count as having found something."""
 _NEVER_END = "its tests never end"
+
+
+class BrokenMutantError(Exception):
+    """The mutant died of an ImportError, NameError or AttributeError, so no test detected its bug."""
 
 
 def main(arguments: list[str]) -> int:
@@ -35,22 +40,31 @@ def main(arguments: list[str]) -> int:
     if not chosen:
         print(f"no bug is called anything like {' or '.join(names)}", file=sys.stderr)
         return 2
-    survivors = []
+    survivors, broken = [], []
     finders: dict[tuple[str, ...], list[str]] = defaultdict(list)
     for mutant, tests in chosen:
         # What found the last ones first: neighbours in the catalogue break the same promises.
-        found_by = look_for(mutant, (*reversed(finders[tests]), *tests))
+        try:
+            found_by = look_for(mutant, (*reversed(finders[tests]), *tests))
+        except BrokenMutantError as error:
+            print(f"{mutant.name}: BROKEN: {error}", flush=True)
+            broken.append(mutant.name)
+            continue
         print(f"{mutant.name}: {found_by or 'NOT FOUND'}", flush=True)
         if not found_by:
             survivors.append(mutant.name)
         elif found_by != _NEVER_END and found_by not in finders[tests]:
             finders[tests].append(found_by)
-    print(f"{len(chosen) - len(survivors)} of {len(chosen)} found")
-    return 1 if survivors else 0
+    print(f"{len(chosen) - len(survivors) - len(broken)} of {len(chosen)} found, {len(broken)} broken")
+    return 1 if survivors or broken else 0
 
 
 def look_for(mutant: Mutant, tests: tuple[str, ...]) -> str:
-    """Which test finds the bug in a copy of the project; "" if none does."""
+    """Return the test that finds the bug in a copy of the project, or "" if none does.
+
+    Raises:
+        BrokenMutantError: If the tests fail because the mutant refers to something that does not exist.
+    """
     with tempfile.TemporaryDirectory() as folder:
         home = Path(folder)
         copy_library(home, mutant)
@@ -65,6 +79,8 @@ def look_for(mutant: Mutant, tests: tuple[str, ...]) -> str:
             )
         except subprocess.TimeoutExpired:
             return _NEVER_END
+        if done.returncode and (error := reference_error(done.stdout + done.stderr)):
+            raise BrokenMutantError(error)
         if "Timeout (" in done.stdout + done.stderr:  # pytest's own, which ends the process
             return _NEVER_END
         if done.returncode not in (0, 1):

@@ -639,7 +639,7 @@ CALLERS = Suite(
             "a wait puts all timers off",
             "core/roles/leader.py",
             "                    wake_at = min(wake_at, self._callers.ends_at)\n",
-            "                    wake_at = self._callers.ends_at if self._callers.ends_at < inf else wake_at\n",
+            "                    wake_at = self._callers.ends_at if self._callers.ends_at < 1e300 else wake_at\n",
         ),
         (
             "a full queue pokes",
@@ -1119,12 +1119,12 @@ DISSERTATION = Suite(
         ),
         (
             "a transfer fails what is in flight",
-            "core/roles/transfer.py",
-            "        self._future, self._target, self._told = request.future, target, False",
-            "        self._node.notifier.fail(\n"
-            "            [f for b in self._is_heard.__self__._in_flight for f in b.futures if f], NotVoterError\n"
-            "        )\n"
-            "        self._future, self._target, self._told = request.future, target, False",
+            "core/roles/leader.py",
+            "                self._transfers.begin(request)\n",
+            "                from pyraft.errors import TransferFailedError\n\n"
+            "                self._transfers.begin(request)\n"
+            "                waiting = [f for b in self._commits.in_flight for f in b.futures if f]\n"
+            "                self._node.notifier.fail(waiting, lambda: TransferFailedError('in flight'))\n",
         ),
         (
             "non-voters count",

@@ -6,8 +6,10 @@ import pytest
 
 from tests.planted.__main__ import look_for, main
 from tests.planted.catalogue import SUITES
+from tests.planted.suite import Suite
 from tests.sim.mutants.mutant import Mutant
-from tests.sim.mutants.planting import PROJECT, mutated_files
+from tests.sim.mutants.planting import PROJECT
+from tests.sim.mutants.staleness import stale_references
 
 MUTANTS = [mutant for suite in SUITES for mutant in suite.mutants]
 
@@ -19,9 +21,8 @@ def test_each_has_its_own_name_and_its_tests_are_there():
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_fits_the_library_and_compiles(mutant):
-    for file, text in mutated_files(mutant).items():
-        compile(text, file, "exec")
+def test_fits_the_library_and_has_no_stale_references(mutant):
+    assert stale_references(mutant) == []
 
 
 def test_a_bug_is_found_and_what_changes_nothing_is_not():
@@ -35,6 +36,26 @@ def test_a_bug_is_found_and_what_changes_nothing_is_not():
     assert "tests/snapshots/test_crc64.py::" in look_for(wrong, tests)
     with pytest.raises(RuntimeError, match="pytest could not run"):
         look_for(broken, tests)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("after", "error"),
+    [
+        ("from pyraft.moved import ones", "ModuleNotFoundError"),
+        ("return register ^ _RENAMED", "NameError"),
+        ("return register.renamed", "AttributeError"),
+    ],
+)
+def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(after, error, monkeypatch, capsys):
+    bug = ("stale", "snapshots/_parts/crc64.py", "return register ^ _ONES", after)
+    suite = Suite("checksums", ("tests/snapshots/test_crc64.py",), (bug,))
+    monkeypatch.setattr("tests.planted.__main__.SUITES", [suite])
+
+    assert main([]) == 1
+    output = capsys.readouterr().out
+    assert f"stale: BROKEN: {error}" in output
+    assert "0 of 1 found, 1 broken" in output
 
 
 def test_a_name_that_nothing_has_is_an_error(capsys):

@@ -1,16 +1,19 @@
-"""Bugs of leases for reads.  Only some seeds have them (fault_mix.draw_lease_traps).
+"""Mutants of lease reads.
 
-Each takes one look away that a caller's thread or a voter takes.  What is not here, because another layer makes it
-harmless: a lease that goes on after a transfer that failed (the voters have promised again by then, and do not hear
-whom somebody told to stand), and a clock that is read before the members (a lease is counted by those that are in
-force).
+Only some seeds enable leases. Each mutant removes one check made by a reading thread or by a voter.
+
+These changes are left out because another layer makes them harmless:
+
+- Keeping the lease after a failed transfer: the voters have granted it again by then, and they ignore the
+  server that was told to campaign.
+- Reading the clock before the configuration: a lease is counted against the configuration in effect.
 """
 
 from __future__ import annotations
 
 from .mutant import Edit, Mutant
 
-LEASES = [
+MUTANTS = [
     Mutant(
         "restart-forgets-a-promise",
         "core/shared/promise.py",

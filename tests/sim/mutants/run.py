@@ -29,6 +29,7 @@ from typing import Any
 
 from .mutant import Mutant
 from .planting import PROJECT, copy_library, library_digest
+from .staleness import reference_error
 
 SECONDS = 10.0  # virtual, for each seed, unless told otherwise
 HANG = 600.0  # real seconds without a word from a worker; one that computes ends itself much sooner
@@ -50,6 +51,7 @@ class Record:
         calm: whether a calm cluster works in spite of it; None = not tried.
         shared: seeds that fail without the mutant, too: they do not count.
         odd: failures that are nobody's verdict.
+        broken: the ImportError, NameError or AttributeError that the mutant died of. It is not caught then.
     """
 
     digest: str
@@ -61,6 +63,11 @@ class Record:
     calm: bool | None = None
     shared: dict[str, str] = field(default_factory=dict)
     odd: dict[str, str] = field(default_factory=dict)
+    broken: str = ""
+
+    @property
+    def is_open(self) -> bool:
+        return self.caught is None and not self.broken
 
     @property
     def seeds_needed(self) -> int | None:
@@ -130,7 +137,7 @@ class Runner:
                 raise SystemExit(f"the library cannot be simulated as it is: {said['text']}")
 
     def _round(self, end: int) -> None:
-        names = [name for name, r in self.records.items() if r.caught is None and r.tried < end]
+        names = [name for name, r in self.records.items() if r.is_open and r.tried < end]
         with ThreadPoolExecutor(self._jobs) as pool:
             for done in [pool.submit(self._try, name, end) for name in names]:
                 done.result()
@@ -139,10 +146,12 @@ class Runner:
         record = self.records[name]
         if record.calm is None and self._has_time():
             record.calm = self._is_calm(name)
-        while record.caught is None and record.tried < end and self._has_time():
+        while record.is_open and record.tried < end and self._has_time():
             self._try_seeds(name, record, min(end, record.tried + 50))
             self._write()
-        if record.caught is not None:
+        if record.broken:
+            _say(f"BROKEN  {name}: {record.broken}")
+        elif record.caught is not None:
             _say(f"caught  {name}: seed {record.caught}, {record.promise}: {record.text}")
         elif record.tried >= end:
             _say(f"escapes {name}: {record.tried} seeds so far")
@@ -153,7 +162,9 @@ class Runner:
         # All of it before the confirmation, which needs the worker's place.
         for said in list(self._work(name, "seeds", record.tried, end)):
             seed, promise = said["seed"], said["promise"]
-            if promise and not said["judged"]:
+            if promise and (error := reference_error(said["traceback"])):
+                record.broken = error
+            elif promise and not said["judged"]:
                 record.odd[str(seed)] = f"{promise}: {said['text']}"
             elif promise:
                 shared = self._fails_without(seed)
@@ -210,7 +221,8 @@ class Runner:
     def _silent(code: int, seed: int, errors: str) -> Iterator[dict[str, Any]]:
         hangs = code in (-signal.SIGKILL, -signal.SIGPROF)
         text = "no end in sight" if hangs else (errors.strip().splitlines() or ["?"])[-1]
-        yield {"seed": seed, "promise": "hang" if hangs else "crash", "judged": hangs, "text": text}
+        promise = "hang" if hangs else "crash"
+        yield {"seed": seed, "promise": promise, "judged": hangs, "text": text, "traceback": errors}
 
     @contextmanager
     def _slot(self) -> Iterator[int]:
@@ -245,21 +257,26 @@ def report(runner: Runner) -> bool:
         seeds = str(record.seeds_needed) if record.caught is not None else f">{record.tried}"
         calm = {True: "yes", False: "no", None: "?"}[record.calm]
         how = f"{record.promise}: {record.text}" if record.caught is not None else "ESCAPES"
+        how = "BROKEN" if record.broken else how
         print(f"{name:{width}}  {seeds:>6}  {record.seconds:7.1f}  {calm:4}  {how[:110]}")
     needed = [r.seeds_needed if r.seeds_needed is not None else r.tried for r in records.values()]
-    escaped = [name for name, record in records.items() if record.caught is None]
+    escaped = [name for name, record in records.items() if record.is_open]
+    broken = [name for name, record in records.items() if record.broken]
     calm_count = sum(record.calm is True for record in records.values())
     print(
-        f"\n{len(records)} mutants, {len(escaped)} escape; seeds needed: median {statistics.median(needed):g}, "
+        f"\n{len(records)} mutants, {len(escaped)} escape, {len(broken)} are broken; "
+        f"seeds needed: median {statistics.median(needed):g}, "
         f"most {max(needed)}; a calm cluster works under {calm_count} of them; "
         f"{sum(r.seconds for r in records.values()) / 60:.1f} minutes of workers"
     )
     for name in escaped:
         print(f"ESCAPES: {name}")
+    for name in broken:
+        print(f"BROKEN: {name}: {records[name].broken}")
     for name, record in records.items():
         for seed, what in {**record.shared, **record.odd}.items():
             print(f"not counted: {name}, seed {seed}: {what}")
-    return not escaped
+    return not escaped and not broken
 
 
 def _lines_until_hang(process: subprocess.Popen[str]) -> Iterator[str]:

@@ -14,6 +14,7 @@ import logging
 import os
 import signal
 import sys
+import traceback
 from pathlib import Path
 
 import pyraft
@@ -44,6 +45,7 @@ def run_seeds(first: int, end: int, seconds: float) -> None:
             promise=_promise(failure),
             judged=isinstance(failure, _JUDGED),
             text="" if failure is None else str(failure).split("\n")[0][:200],
+            traceback="" if failure is None else "".join(traceback.format_exception(failure)),
         )
         if failure is not None:
             return
