@@ -171,6 +171,13 @@ def _add_serving(commands: Any) -> None:
     serve.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
     serve.add_argument("--until-eof", action="store_true", help=argparse.SUPPRESS)
     _add_tls(serve, "the cluster's authority; turns TLS on for members and clients")
+    serve.add_argument(
+        "--client-ca",
+        type=_path,
+        metavar="FILE",
+        help="a separate CA for client certificates, trusted on the client port only; without it, a client "
+        "certificate can act as a member",
+    )
     serve.set_defaults(run="serving:serve")
 
     dev = commands.add_parser("dev", help="run a cluster on this machine until Ctrl-C", epilog=_CODES)

@@ -204,12 +204,14 @@ def _tls(options: Namespace) -> Tls | None:
     from ..transport.tls import Tls
 
     files = [options.certificate, options.private_key, options.ca]
+    if options.client_ca and not all(files):
+        raise End(USAGE, "--client-ca needs --certificate, --key and --ca")
     if not any(files):
         return None
     if not all(files):
         raise End(USAGE, "TLS needs all of --certificate, --key and --ca")
     try:
-        return Tls.from_files(*files)
+        return Tls.from_files(*files, client_ca=options.client_ca)
     except ConfigError as error:
         raise End(USAGE, str(error)) from error
 

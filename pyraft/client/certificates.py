@@ -6,7 +6,7 @@ import ssl
 from typing import TYPE_CHECKING
 
 from ..transport._parts.certificates import Certificates
-from ..transport.tls import Tls, contexts
+from ..transport.tls import Tls, build_context
 
 if TYPE_CHECKING:
     from ..runtime import Runtime
@@ -21,14 +21,14 @@ class Contexts:
         Raises:
             ConfigError: they cannot be used.
         """
-        self._certificates = Certificates(runtime, tls)
-        self._latest = tls, contexts(tls)[1]
+        self._certificates = Certificates(runtime, tls, for_client=True)
+        self._latest = tls, build_context(tls, "connect")
 
     def __call__(self) -> ssl.SSLContext:
         """Of the newest files that can be used."""
         current = self._certificates.current()
         tls, context = self._latest
         if current is not tls:
-            context = contexts(current)[1]
+            context = build_context(current, "connect")
             self._latest = current, context
         return context

@@ -49,7 +49,7 @@ class Client:
         ttl: float = 10.0,
         timeout: float = 10.0,
         follow: bool = True,
-        tls: Tls | None = None,
+        tls: Tls | ssl.SSLContext | None = None,
         token: str | None = None,
     ) -> None:
         """Nothing is sent before the first call.
@@ -59,7 +59,8 @@ class Client:
             ttl: seconds of silence after which the cluster gives up this client: its locks go to others.
             timeout: seconds after which every call has ended.
             follow: talk to all members, as they name each other; False = to ``servers`` only, as behind a balancer.
-            tls: certificates, if the servers have some.
+            tls: Required if the servers use TLS. ``Tls.from_files(ca=...)`` is enough with a ``token``; add a
+                certificate and key to authenticate without one. An ``ssl.SSLContext`` is used as it is.
             token: if they want one.
 
         Raises:
@@ -347,9 +348,15 @@ def _checked_token(token: Any) -> str | None:
 
 
 def _context(tls: Any, runtime: Runtime) -> Callable[[], ssl.SSLContext]:
+    import ssl
+
     from ..transport.tls import Tls
     from .certificates import Contexts
 
+    if isinstance(tls, ssl.SSLContext):
+        if tls.protocol == ssl.PROTOCOL_TLS_SERVER:
+            raise ConfigError("tls is a server-side SSLContext: use ssl.create_default_context(cafile=...)")
+        return lambda: tls
     if not isinstance(tls, Tls):
-        raise ConfigError(f"tls is {type(tls).__name__} and not a pyraft.transport.Tls")
+        raise ConfigError(f"tls is {type(tls).__name__} and not a pyraft.transport.Tls or an ssl.SSLContext")
     return Contexts(tls, runtime)

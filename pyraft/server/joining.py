@@ -84,10 +84,9 @@ class _Port:
         host, port = split_address(self.where, "join")
         if self._tls is None:
             return HTTPConnection(host, port, timeout=seconds)
-        from ..transport.tls import Tls, contexts  # here: a server without TLS does not need it
+        from ..transport.tls import build_context  # here: a server without TLS does not need it
 
-        files = self._tls.files
-        _, context = contexts(self._tls if files is None else Tls.from_files(*files))  # they may be new
+        context = build_context(self._tls.reloaded(), "connect")  # they may be new
         return HTTPSConnection(host, port, timeout=seconds, context=context)
 
     def _speaks_http(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from ..errors import ConfigError
@@ -25,13 +25,20 @@ class Renewal:
         problems: why the newest tokens are not in force.  What is wrong with certificates the members' port says.
     """
 
-    def __init__(self, runtime: Runtime, rights: Rights | None, tls: Tls | None) -> None:
-        """Nothing runs before ``start``."""
+    def __init__(
+        self,
+        runtime: Runtime,
+        rights: Rights | None,
+        tls: Tls | None,
+        on_change: Callable[[Tls | None], None] = lambda tls: None,
+    ) -> None:
+        """Nothing runs before ``start``. ``on_change`` is called after new tokens or certificates are loaded."""
         from ..transport._parts.certificates import Certificates
 
         self.problems: Sequence[str] = ()
         self._runtime = runtime
         self._rights = rights
+        self._on_change = on_change
         self._certificates = None if tls is None else Certificates(runtime, tls)
         self._context = None if tls is None else self._new_context(tls)
         self._tls = tls
@@ -63,9 +70,9 @@ class Renewal:
         connection.context = self._context
 
     def _new_context(self, tls: Tls) -> ssl.SSLContext:
-        from ..transport.tls import contexts
+        from ..transport.tls import build_context
 
-        context = contexts(tls)[0]
+        context = build_context(tls, "client port")
         if self._rights is not None:  # who shows no certificate has a token
             context.verify_mode = ssl.CERT_OPTIONAL
         return context
@@ -85,6 +92,7 @@ class Renewal:
         try:
             if self._rights.renew():
                 self.problems = ()
+                self._on_change(self._tls)
                 _log.info("the tokens were read again file=%s", self._rights.file)
         except ConfigError as error:  # once for each change of the file
             self.problems = (f"new tokens are not taken, and the old ones stay in force: {error}",)
@@ -93,3 +101,4 @@ class Renewal:
     def _look_at_certificates(self, current: Tls) -> None:
         if current is not self._tls:
             self._context, self._tls = self._new_context(current), current
+            self._on_change(current)

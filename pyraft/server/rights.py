@@ -115,6 +115,11 @@ class Rights:
         """Whether nobody could come in without one."""
         return all(known == CERTIFICATE for _, _, known in self._tokens)
 
+    @property
+    def limits_certificates(self) -> bool:
+        """Whether any certificate is listed with less than the admin right."""
+        return any(known == CERTIFICATE and LEVELS[level] != ADMIN for _, level, known in self._tokens)
+
     def level_of_names(self, names: Sequence[str]) -> int | None:
         """As ``level_of``, of a client whose certificate has these names."""
         levels = [level for name, level, known in self._tokens if known == CERTIFICATE and name in names]

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 from collections.abc import Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
 from .. import __version__
@@ -14,6 +15,7 @@ from ..client import Client
 from ..client.core import ClientRuntime
 from ..client.local import AppWire
 from ..config import Config
+from ..configuration import Configuration
 from ..errors import ConfigError, NotStartedError, TransportError, WouldDeadlockError
 from ..fsm import FSM
 from ..names import check_callable, is_everywhere, split_address
@@ -27,13 +29,16 @@ from .inherited import note_listening
 from .joining import join_cluster
 from .renewal import Renewal
 from .rights import Rights
+from .trust import MemberPortFilter, exposure, shares_ca
 from .verdict import is_of_this_machine
 
 if TYPE_CHECKING:
     import uvicorn
 
+    from ..transport.grpc_transport import GrpcTransport
     from ..transport.tls import Tls
 
+_log = logging.getLogger(__name__)
 _STOP_SECONDS = 10.0
 _LEAVE_SECONDS = 1.0
 """So long clients in this process may take to end their sessions."""
@@ -76,6 +81,8 @@ class Server:
                 clients then show a certificate, or ``rights``, or ``insecure``.
             join: "host:port" of any member, either port, of a cluster that this server is to become a member of.
             fsm: a state machine of your own; None = a ``Store``.
+            tls: Certificates for both ports. If clients have certificates, issue them from a separate CA and
+                pass it as ``Tls.client_ca``: a certificate signed by ``Tls.ca`` can act as a member.
             insecure: let everybody in who reaches the port.
             hosts: names of this server, beside its addresses, under which clients ask for it.
 
@@ -97,6 +104,8 @@ class Server:
         inner = Store() if fsm is None else fsm
         self.fsm: FSM = inner if isinstance(inner, Sessions) else Sessions(inner)
         self._join = join
+        self._bootstrap = bootstrap
+        self._exposure: str | None = None
         self._rights = rights
         self._tls = tls
         self._directory = os.path.abspath(path)
@@ -107,7 +116,7 @@ class Server:
         bound = self._socket.getsockname()[1]
         self.clients = f"{clients.rpartition(':')[0]}:{bound}"
         try:
-            self._renewal = Renewal(self._runtime, rights, tls)
+            self._renewal = Renewal(self._runtime, rights, tls, self._review_trust)
             way: dict[str, Any] = {"address": address, "advertise": advertise, "tls": tls}
             if join is not None:
                 from .arriving import open_arriving  # here: Raft.open loads gRPC late, too
@@ -133,6 +142,7 @@ class Server:
 
     def start(self) -> None:
         """Start the server, and serve clients.  Returns at once."""
+        self._review_trust(self._tls)  # Before the member port accepts its first request.
         self.raft.start()
         id = self.raft.status().id
         gateway = Gateway(
@@ -257,7 +267,29 @@ class Server:
             "tokens": "" if self._rights is None else self._rights.mark,
             "joins": self._not_joined is not None,
             "problems": [*self._renewal.problems, *filter(None, [self._not_joined])],
+            # Not among the problems, which would mark a working cluster as degraded.
+            **({"warnings": [self._exposure]} if self._exposure else {}),
         }
+
+    def _review_trust(self, tls: Tls | None) -> None:
+        """Keep known clients off the member port, and report what remains exposed."""
+        rights, caller_filter = self._rights, None
+        if tls is not None and rights is not None and rights.limits_certificates and shares_ca(tls):
+            caller_filter = MemberPortFilter(rights, tls, self._known_members)
+        transport = cast("GrpcTransport", self.raft._transport)
+        transport.caller_filter = caller_filter
+        before, self._exposure = self._exposure, exposure(tls, rights, transport.local_address)
+        if self._exposure not in (None, before):
+            _log.warning("%s", self._exposure)
+
+    def _known_members(self) -> list[tuple[str, str]]:
+        """Return the id and address of each member; until the log names any, those from the arguments."""
+        members = self.raft.status().configuration.servers
+        if members:
+            return [(one.id, one.address) for one in members]
+        if isinstance(self._bootstrap, Configuration):
+            return [(one.id, one.address) for one in self._bootstrap.servers]
+        return [("", self._join)] if self._join else [*(self._bootstrap or {}).items()]
 
     def _serve(self) -> None:
         assert self._http is not None

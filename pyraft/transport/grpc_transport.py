@@ -42,10 +42,12 @@ from ._parts.certificates import Certificates
 from ._parts.grpc_calling import GrpcPipeline, Peer, Upload
 from ._parts.grpc_options import channel_options, server_credentials, server_options
 from ._parts.grpc_serving import (
+    CallerFilter,
     InboundSnapshot,
     InboundStream,
     Pending,
     PendingCall,
+    check_caller,
     drain,
     rpc_handlers,
     takes_early_answer,
@@ -128,6 +130,8 @@ class GrpcTransport(NetworkTransport["Peer"]):
         self._certificates = None if tls is None else Certificates(self._runtime, tls)
         self._streams: Admission[InboundStream] = Admission(self._runtime, _MAX_INBOUND_STREAMS)
         self._snapshots: Admission[InboundSnapshot] = Admission(self._runtime, _MAX_INBOUND_SNAPSHOTS)
+        # Lets a Server reject callers that passed the TLS handshake. Does not apply to the admin service.
+        self.caller_filter: CallerFilter | None = None
         self._admin = AdminService(self._runtime) if admin else None
         self._channel_options = channel_options(max_message_bytes, keepalive)
         with quiet_core():
@@ -375,7 +379,9 @@ class GrpcTransport(NetworkTransport["Peer"]):
         self._deliver(method.name, IncomingRpc(request, pending.respond, len(data), pending.is_abandoned))
         return pending
 
-    def _receive_unary(self, method: Method, data: bytes) -> PendingCall:
+    def _receive_unary(self, method: Method, data: bytes) -> PendingCall | bytes:
+        if self.caller_filter is not None:
+            return data  # gRPC reveals the caller only to the worker, so the worker hands it over.
         pending = PendingCall(self._runtime)
         self._hand_over(method, pending, data)
         return pending
@@ -385,7 +391,13 @@ class GrpcTransport(NetworkTransport["Peer"]):
         self._hand_over(PIPELINE, pending, data)
         return pending
 
-    def _answer_unary(self, method: Method, pending: PendingCall, context: grpc.ServicerContext) -> bytes:
+    def _answer_unary(
+        self, method: Method, pending: PendingCall | bytes, context: grpc.ServicerContext
+    ) -> bytes:
+        if isinstance(pending, bytes):
+            check_caller(self.caller_filter, context)
+            data, pending = pending, PendingCall(self._runtime)
+            self._hand_over(method, pending, data)
         pending.context = context
         if context.add_callback(pending.answered.set):
             pending.answered.wait()
@@ -397,6 +409,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
         return method.encode_response(answer)
 
     def _answer_stream(self, requests: Iterator[Pending], context: grpc.ServicerContext) -> Iterator[bytes]:
+        check_caller(self.caller_filter, context)
         stream = InboundStream(self._runtime)
         if not self._streams.admit(stream):
             context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{_MAX_INBOUND_STREAMS} streams are open")
@@ -433,6 +446,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
             stream.end_of_requests()
 
     def _answer_snapshot(self, messages: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
+        check_caller(self.caller_filter, context)
         stream = InboundSnapshot(self._runtime, context)
         if not self._snapshots.admit(stream):
             context.abort(

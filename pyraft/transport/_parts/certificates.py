@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from base64 import b64decode
 from calendar import timegm
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -11,7 +12,7 @@ from typing import NamedTuple
 
 from ...core.runtime.threads import Runtime
 from ...errors import ConfigError
-from ..tls import Tls, certificates_in, contexts
+from ..tls import Tls, build_context, certificates_in
 
 _LOOK_EVERY = 60.0  # seconds between looks at the files, if nobody connects
 _LOOK_AGAIN = 1.0  # if somebody does
@@ -37,6 +38,14 @@ class Period(NamedTuple):
         return lasts // 4 if lasts <= _SHORT_LIVED_DAYS * _DAY else _SOON_DAYS * _DAY
 
 
+class Identity(NamedTuple):
+    """The DER-encoded fields that tell whose a certificate is and who signed it."""
+
+    issuer: bytes
+    subject: bytes
+    public_key: bytes
+
+
 class Certificates:
     """Those of one transport.  Any thread.
 
@@ -44,7 +53,11 @@ class Certificates:
         tls: in force now; replaced whole.
     """
 
-    def __init__(self, runtime: Runtime, tls: Tls) -> None:
+    def __init__(self, runtime: Runtime, tls: Tls, *, for_client: bool = False) -> None:
+        if not tls.certificate and not for_client:
+            raise ConfigError(
+                "tls: a server needs a certificate and a private_key; only a client can use a CA alone"
+            )
         self.tls = tls
         self._runtime = runtime
         self._lock = runtime.lock()
@@ -80,8 +93,8 @@ class Certificates:
                 return
             self._stamp = stamp
             try:
-                new = Tls.from_files(*files)
-                contexts(new)
+                new = self.tls.reloaded()
+                build_context(new, "client port")  # This context uses every file.
             except (ConfigError, OSError) as error:  # perhaps one of them is still to come
                 self._stamp = ()  # look again: perhaps too many files were open
                 self._unusable = f"new certificates are not taken, and the old ones stay in force: {error}"
@@ -98,6 +111,7 @@ class Certificates:
         for name, path, pem, pick in (
             (names[0], files and files[0], self.tls.certificate, min),  # all of a chain are needed
             (names[1], files and files[2], self.tls.ca, max),  # an old one may stand beside its successor
+            ("the client CA certificate", self.tls.client_ca_file, self.tls.client_ca or b"", max),
         ):
             periods = list(_periods(pem))
             if not periods:
@@ -114,7 +128,8 @@ class Certificates:
                 if path
                 else "renew it, and start again"
             )
-            yield f"{name}{where} {when}, and then no server lets this one in: {advice}"
+            effect = "no server lets this one in" if name in names else "its clients are rejected"
+            yield f"{name}{where} {when}, and then {effect}: {advice}"
 
 
 def _periods(pem: bytes) -> Iterator[Period]:
@@ -131,17 +146,34 @@ def period_of(der: bytes) -> Period:
 
     Source: RFC 5280, 4.1.
     """
+    _, _, _, validity, *_ = _fields(der)
+    _, at, _ = _element(validity, 0)
+    begins, _, at = _time(validity, at)
+    ends, day, _ = _time(validity, at)
+    return Period(begins, ends, day)
+
+
+def identities(pem: bytes) -> list[Identity]:
+    """Return the identity of each well-formed certificate in ``pem``, in order."""
+    found = []
+    for block in certificates_in(pem):
+        with suppress(ValueError, IndexError):
+            _, _, issuer, _, subject, public_key = _fields(b64decode(block.split("-----")[2]))
+            found.append(Identity(issuer, subject, public_key))
+    return found
+
+
+def _fields(der: bytes) -> Iterator[bytes]:
+    """Yield serialNumber, signature, issuer, validity, subject and subjectPublicKeyInfo (RFC 5280, 4.1)."""
     _, at, _ = _element(der, 0)  # Certificate
     _, at, _ = _element(der, at)  # TBSCertificate
     tag, _, end = _element(der, at)
     if tag == 0xA0:  # version; older ones have none
         at = end
-    for _ in range(3):  # serialNumber, signature, issuer
-        _, _, at = _element(der, at)
-    _, at, _ = _element(der, at)  # validity
-    begins, _, at = _time(der, at)
-    ends, day, _ = _time(der, at)
-    return Period(begins, ends, day)
+    for _ in range(6):
+        _, _, end = _element(der, at)
+        yield der[at:end]
+        at = end
 
 
 def _element(der: bytes, at: int) -> tuple[int, int, int]:

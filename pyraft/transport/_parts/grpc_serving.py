@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
@@ -26,6 +26,9 @@ _MAX_UNANSWERED = 64
 _MAX_UNANSWERED_BYTES = 16 * 1024 * 1024
 """An inbound stream is not read further while that much of it waits for the handler."""
 _DRAIN_BYTES = 1024 * 1024
+
+CallerFilter = Callable[[Sequence[str], bytes], str | None]
+"""Takes the names in a caller's certificate and its PEM; returns the reason to reject the caller, or None."""
 
 
 class Pending:
@@ -186,6 +189,19 @@ def drain(receiver: SnapshotReceiver) -> None:
             pass
     except TransportError:
         pass  # what was left is not missed
+
+
+def check_caller(caller_filter: CallerFilter | None, context: grpc.ServicerContext) -> None:
+    """Abort the call with PERMISSION_DENIED if ``caller_filter`` rejects the caller's certificate."""
+    if caller_filter is None:
+        return
+    peer: Any = context.auth_context()  # Each value is a list of bytes; the type stubs say bytes.
+    names = [*peer.get("x509_common_name", ()), *peer.get("x509_subject_alternative_name", ())]
+    reason = caller_filter(
+        [name.decode(errors="replace") for name in names], b"".join(peer.get("x509_pem_cert", ()))
+    )
+    if reason is not None:
+        context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
 
 
 def takes_early_answer(context: grpc.ServicerContext) -> bool:

@@ -1,0 +1,98 @@
+"""Keep client credentials off the member port, and describe what a configuration leaves exposed.
+
+A separate client CA is the complete protection: the member port's TLS handshake then rejects every client.
+With a shared CA, a server can only reject the certificates that its token file identifies as clients.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+
+from ..transport._parts.certificates import identities
+from ..transport.tls import Tls
+from .rights import ADMIN, LEVELS, Rights
+from .verdict import is_of_this_machine
+
+_log = logging.getLogger(__name__)
+_EMPTY_SUBJECT = b"\x30\x00"
+_FULL_ACCESS = "join the cluster, read and change all data, and change the membership"
+
+
+def shares_ca(tls: Tls) -> bool:
+    """Return whether the member port's TLS handshake accepts client certificates."""
+    if tls.client_ca is None:
+        return True
+    members = identities(tls.ca)
+    keys, subjects = {one.public_key for one in members}, {one.subject for one in members}
+    # An intermediate of the member CA is not separate: a client can send it along with its own certificate.
+    return any(
+        one.public_key in keys or (one.issuer != one.subject and one.issuer in subjects)
+        for one in identities(tls.client_ca)
+    )
+
+
+def exposure(tls: Tls | None, rights: Rights | None, address: str) -> str | None:
+    """Return a warning if clients can bypass their rights through the member port at ``address``."""
+    if tls is None:
+        if rights is None or is_of_this_machine(address.rpartition(":")[0]):
+            return None
+        return (
+            f"tokens protect only the client port. The member port {address} has no authentication: anyone "
+            f"who reaches it can {_FULL_ACCESS}. Use TLS, or keep clients away from it with a firewall"
+        )
+    if not shares_ca(tls):
+        return None
+    if tls.client_ca is None:
+        cause = "clients and members share one CA"
+        advice = (
+            "Give clients only the CA certificate and a token, or issue their certificates from a separate CA "
+            "and pass it as --client-ca (client_ca in Python)"
+        )
+    else:
+        cause = "the client CA is one of the member CAs, or was signed by one"
+        advice = "Use a client CA that is independent of every certificate in --ca (ca in Python)"
+    unless = "" if rights is None else ", unless the token file lists that certificate as read or write"
+    return (
+        f"{cause}: a client with a certificate can connect to the member port {address}, {_FULL_ACCESS}"
+        f"{unless}. {advice}"
+    )
+
+
+class MemberPortFilter:
+    """Reject callers whose certificate the token file lists with the read or write right.
+
+    A member's own certificate may be listed too, for example so that a monitoring job on its host can use it.
+    Rejecting it could cost the cluster its quorum, so a certificate that is recognizably a member's passes.
+    """
+
+    def __init__(self, rights: Rights, tls: Tls, members: Callable[[], Iterable[tuple[str, str]]]) -> None:
+        """Create a filter. ``members`` returns the id and address of each member."""
+        self._rights = rights
+        self._members = members
+        self._own_subject = {one.subject for one in identities(tls.certificate)[:1]} - {_EMPTY_SUBJECT}
+        self._logged: set[str] = set()
+
+    def __call__(self, names: Sequence[str], certificate: bytes) -> str | None:
+        """Return the reason to reject a caller with this certificate, or None to accept it."""
+        level = self._rights.level_of_names(names)
+        if level is None or LEVELS[level] == ADMIN or self._is_member(names, certificate):
+            return None
+        reason = (
+            f"the token file lists the certificate of {names[0]!r} as a client with the {LEVELS[level]} right, so "
+            f"it cannot be used on the member port. Give each member a certificate that is not listed there"
+        )
+        if reason not in self._logged:
+            self._logged.add(reason)
+            _log.warning("rejected a request: %s", reason)
+        return reason
+
+    def _is_member(self, names: Sequence[str], certificate: bytes) -> bool:
+        lowercase = {name.lower() for name in names}
+        for id, address in self._members():
+            host = address.rpartition(":")[0].strip("[]").lower()
+            # Many client certificates name the loopback address, so it identifies no member.
+            hosts = () if is_of_this_machine(host) else (host, f"*.{host.partition('.')[2]}")
+            if id in names or not lowercase.isdisjoint(hosts):
+                return True
+        return any(one.subject in self._own_subject for one in identities(certificate)[:1])
