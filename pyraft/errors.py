@@ -6,6 +6,7 @@ RaftError
 │   ├── EnqueueTimeoutError       ... later: too many commands are waiting
 │   ├── CommandTooLargeError      ... in smaller pieces
 │   ├── LeadershipTransferInProgressError
+│   ├── QuorumLossError           ... once the unreachable voters are back or removed
 │   ├── NotStartedError
 │   └── ForkedProcessError        ... in the process that opened the server
 ├── OutcomeUnknownError         do not retry blindly: it may still be applied
@@ -80,6 +81,10 @@ class CommandTooLargeError(NotAppliedError, ValueError):
 
 class LeadershipTransferInProgressError(NotAppliedError):
     """The leader is handing over and takes no commands meanwhile."""
+
+
+class QuorumLossError(NotAppliedError):
+    """The leader rejected a removal or demotion because too few of the remaining voters are reachable."""
 
 
 class NotStartedError(NotAppliedError):

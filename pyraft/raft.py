@@ -444,17 +444,31 @@ class Raft:
         """
         return self._change(MembershipChange(Change.ADD_NONVOTER, id, address, prev_index), timeout)
 
-    def demote_voter(self, id: str, prev_index: int = 0, timeout: float | None = None) -> IndexFuture[None]:
-        """Take a server's vote away; it goes on receiving the log.  As for ``add_voter``."""
-        return self._change(MembershipChange(Change.DEMOTE_VOTER, id, "", prev_index), timeout)
+    def demote_voter(
+        self, id: str, prev_index: int = 0, timeout: float | None = None, *, force: bool = False
+    ) -> IndexFuture[None]:
+        """Take a server's vote away; it goes on receiving the log.  As for ``remove_server``."""
+        return self._change(MembershipChange(Change.DEMOTE_VOTER, id, "", prev_index, force), timeout)
 
-    def remove_server(self, id: str, prev_index: int = 0, timeout: float | None = None) -> IndexFuture[None]:
+    def remove_server(
+        self, id: str, prev_index: int = 0, timeout: float | None = None, *, force: bool = False
+    ) -> IndexFuture[None]:
         """Remove a server, which may be the leader itself.  As for ``add_voter``.
 
         A removed leader steps down once the change is committed, and shuts down
         (``Config.shutdown_on_remove``).
+
+        Before it removes a voter, the leader sends a round of heartbeats and waits until a quorum of the
+        remaining voters has responded.  That takes at most one election timeout, regardless of ``timeout``.
+
+        Args:
+            force: skip that check.  If the remaining voters have no quorum, the cluster is then
+                unavailable until enough of them are back.
+
+        Raises:
+            QuorumLossError: through the future, if too few voters responded.  Nothing was changed.
         """
-        return self._change(MembershipChange(Change.REMOVE_SERVER, id, "", prev_index), timeout)
+        return self._change(MembershipChange(Change.REMOVE_SERVER, id, "", prev_index, force), timeout)
 
     def _change(self, change: MembershipChange, timeout: float | None) -> IndexFuture[None]:
         _check_change(change)
@@ -1083,6 +1097,8 @@ def _check_change(change: MembershipChange) -> None:
     for name, value in (("id", change.id), ("address", change.address)):
         if not isinstance(value, str):
             raise ConfigError(f"{change.kind.value}: {name}={value!r} is not text: pass a str")
+    if not isinstance(change.force, bool):
+        raise ConfigError(f"{change.kind.value}: force must be True or False, got {change.force!r}")
     if type(change.prev_index) is not int or change.prev_index < 0:
         raise ConfigError(
             f"{change.kind.value}: prev_index={change.prev_index!r} is not a log index: pass 0 or more"

@@ -76,7 +76,7 @@ class Steps:
     def change(self, kind, id, address=None, timeout=None):
         future = IndexFuture(self.node.runtime)
         deadline = None if timeout is None else self.node.runtime.now() + timeout
-        change = MembershipChange(kind, id, address or id)
+        change = MembershipChange(kind, id, address or id, force=True)  # no peer responds to heartbeats here
         self.leader._on_request(MembershipRequested(future, change, deadline))
         self._find_nobody()
         return future

@@ -28,13 +28,13 @@ from ..runtime import Runtime, ThreadRuntime
 from ..store import Sessions, Store, extensions
 from ..store.packing import pack, unpack
 from .forwarding import Forwarder, Job
-from .majority import check_spared
+from .majority import demote, remove
 from .measuring import Requests
 from .orders import MOVED, VERSION, WRONG, Order, Outcome, kind_of, no_member, outcome_of, pack_outcomes
 from .overview import Overview
 from .reading import answer_reads
 from .session_orders import EXTENSION_BYTES, Answers, Opened, SessionOrders, pack_request
-from .taking_in import TakingIn, in_turn
+from .taking_in import TakingIn
 from .tracing import Tracing
 from .transfers import Transfers
 from .wording import in_commands
@@ -422,25 +422,19 @@ class Gateway:
         if member is None and (verb not in ("add", "add-nonvoter", "join") or not address):
             raise no_member(id)
         address = address or (member.address if member is not None else "")
-        if verb in ("add-nonvoter", "demote", "remove"):
-            check_spared(raft, id)
         match verb:
             case "add":
                 return raft.add_voter(id, address)
             case "join":
                 return self._taking_in.begin(id, address)
             case "add-nonvoter" if member is not None and member.suffrage is Suffrage.VOTER:
-                if address == member.address:
-                    return raft.demote_voter(id)
-                both: RaftFuture[Any] = RaftFuture(self._runtime)
-                in_turn(raft.add_voter(id, address), lambda: raft.demote_voter(id), both)
-                return both
+                return demote(raft, id, address)
             case "add-nonvoter":
                 return raft.add_nonvoter(id, address)
             case "demote":
-                return raft.demote_voter(id)
+                return demote(raft, id)
             case "remove":
-                return raft.remove_server(id)
+                return remove(raft, id)
         if id == self._id:  # as wanted, so that a script may say it twice
             return raft.verify_leader()
         return raft.leadership_transfer(id)

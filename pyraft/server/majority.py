@@ -1,37 +1,23 @@
-"""Whether a voter can be spared: new members count at once, and without a majority of them nobody can go back."""
+"""Remove or demote a member on behalf of an HTTP request."""
 
 from __future__ import annotations
 
-from ..errors import NotAppliedError
-from ..names import shown
+from ..core.rules.reconfiguration import Change, MembershipChange
+from ..futures import IndexFuture
 from ..raft import Raft
 
+# Clients retry a rejected change until their timeout expires, so the last attempt has almost no time left.  If the
+# leader waited for a voter that is known to be down, that attempt would end with an unknown outcome: hence fail_fast.
 
-def check_spared(raft: Raft, id: str) -> None:
-    """See that the other voters can go on without the vote of ``id``.  On the leader.
 
-    Who removes a member that runs, while one that does not stays, would leave a cluster that nobody can mend any more.
+def remove(raft: Raft, id: str) -> IndexFuture[None]:
+    """Remove a member like ``Raft.remove_server``, without waiting for voters that are known to be down."""
+    return raft._change(MembershipChange(Change.REMOVE_SERVER, id, fail_fast=True), None)
 
-    Raises:
-        NotAppliedError: too few of them answer, and nothing was changed.
+
+def demote(raft: Raft, id: str, address: str = "") -> IndexFuture[None]:
+    """Demote a voter like ``Raft.demote_voter``, without waiting for voters that are known to be down.
+
+    A new ``address`` is set in the same log entry, so a rejected request changes nothing.
     """
-    status, patience = raft.status(), raft.config.election_timeout
-    voters = status.configuration.voters
-    left = [one for one in voters if one.id != id]
-    silent = [
-        one
-        for one in left
-        if one.id != status.id
-        and (one.id not in status.peers or status.peers[one.id].last_contact > patience)
-    ]
-    if not left:  # the library says that somebody has to vote
-        return
-    if len(left) == len(voters) or 2 * (len(left) - len(silent)) > len(left):
-        return
-    names = ", ".join(shown(one.id) for one in silent)
-    others = ", ".join(shown(one.id) for one in left)
-    raise NotAppliedError(
-        f"without the vote of {shown(id)} nothing could be written any more: {others} would be left to vote, and "
-        f"{names} {'does' if len(silent) == 1 else 'do'} not answer. Nothing was changed. First bring back who is "
-        f"missing; or if that is impossible, call remove_server({silent[0].id!r})"
-    )
+    return raft._change(MembershipChange(Change.DEMOTE_VOTER, id, address, fail_fast=True), None)

@@ -12,7 +12,7 @@ from ..futures import RaftFuture
 from ..raft import Raft
 from ..runtime import Runtime
 from ..store.packing import pack, unpack
-from .majority import check_spared
+from .majority import remove
 from .orders import VERSION
 
 _ASK_SECONDS = 2.0
@@ -103,8 +103,7 @@ class TakingIn:
 
     def _try_to_replace(self, id: str, address: str, future: RaftFuture[Any]) -> None:
         try:
-            check_spared(self._raft, id)
-            in_turn(self._raft.remove_server(id), lambda: self._raft.add_voter(id, address), future)
+            in_turn(remove(self._raft, id), lambda: self._raft.add_voter(id, address), future)
         except RaftError as error:  # nobody hears what a callback raises
             future.try_set_exception(error)
 

@@ -250,9 +250,8 @@ def test_an_uncommitted_configuration_is_rolled_back_when_its_entry_is_replaced(
     old = cluster.leader()
     others = [id for id in cluster.members if id != old.id]
     cluster.cut_off(old.id)
-    old.raft.remove_server(
-        others[0]
-    )  # nobody has to be asked first, so it is in the log before the lease ends
+    # Without the quorum check the entry is in the log before the leader steps down.
+    old.raft.remove_server(others[0], force=True)
     eventually(lambda: others[0] not in members_of(old.raft), "in force as soon as it is in the log")
     cluster.write(2, among=others)
 

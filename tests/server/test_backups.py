@@ -123,7 +123,7 @@ def test_a_backup_that_comes_in_the_middle_of_a_change_of_members_may_be_sent_ag
         pyraft("backup", file, server=leader, capsys=capsys)
         first.shutdown().result()
         second.shutdown().result()
-        leader.raft.demote_voter(first.status().id)  # which nobody is left to commit
+        leader.raft.demote_voter(first.status().id, force=True)  # which nobody is left to commit
         assert ask(leader, "PUT", "/v1/backup", file.read_bytes()).status == 503
 
 

@@ -33,13 +33,22 @@ def test_the_member_that_runs_is_not_taken_out_instead_of_the_dead_one(one_is_do
 
     assert change(verb, id) == 3
     said = capsys.readouterr().err
-    assert f"without the vote of {id} nothing could be written any more" in said
-    assert f"{down} does not answer" in said and f"`pyraft members remove {down}`" in said
+    assert f"cannot {verb} voter {id}: the cluster would lose quorum" in said
+    assert f"unreachable: {down})" in said and f"`pyraft members remove {down}`" in said
     assert ask(follower, "PUT", "/v1/keys/colour", b"red").status == 204
 
     assert change("remove", down) == 0
     assert change(verb, id) == 0
     assert ask(leader, "PUT", "/v1/keys/colour", b"blue").status == 204
+
+
+def test_a_rejected_demotion_does_not_change_the_address_either(one_is_down):
+    leader, follower, _ = one_is_down
+    status, before = follower.raft.status(), leader.raft.status().configuration
+    address = status.address.replace("127.0.0.1", "localhost")
+
+    assert ask(leader, "PUT", f"/v1/members/{status.id}?vote=false", address.encode()).status == 503
+    assert leader.raft.status().configuration == before
 
 
 def test_who_is_gone_was_removed_though_its_leader_could_not_say_so(tmp_path, monkeypatch):

@@ -110,7 +110,7 @@ def test_two_changes_under_way(cluster, monkeypatch):
     cluster.partition([leader])
 
     for other in [server for server in cluster.servers.values() if server is not leader]:
-        leader.raft.demote_voter(other.id)
+        leader.raft.demote_voter(other.id, force=True)
 
     condemned(cluster, "I10", "before 4 is committed")
 
@@ -140,7 +140,9 @@ def test_a_configuration_that_is_not_rolled_back(cluster, monkeypatch):
     monkeypatch.setattr(Configurations, "with_truncation", lambda configurations, first: configurations)
     old = cluster.leader()
     cluster.partition([old])
-    old.raft.demote_voter(next(server.id for server in cluster.servers.values() if server is not old))
+    old.raft.demote_voter(
+        next(server.id for server in cluster.servers.values() if server is not old), force=True
+    )
     cluster.run_until(lambda: cluster.current_leader() not in (None, old))
     cluster.apply(PUT)
 

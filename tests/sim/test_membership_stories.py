@@ -183,6 +183,7 @@ def test_a_server_that_was_removed_while_it_was_cut_off_disturbs_nobody(start):
     cluster.partition([removed])
     cluster.run(2)
     leader.raft.remove_server(removed.id).result(10)
+    cluster.run(2 * QUICK.election_timeout)  # the leader stops trying to notify it of the removal
 
     cluster.heal()
     term = leader.raft.term
@@ -500,7 +501,7 @@ def test_a_leader_that_gave_its_vote_back_unheard_stands_until_that_is_committed
     put(cluster, "x", "1")
     cluster.partition([old], [other])
     raft = old.raft
-    future = raft.remove_server(old.id) if is_removed else raft.demote_voter(old.id)
+    future = (raft.remove_server if is_removed else raft.demote_voter)(old.id, force=True)
     cluster.run(2)
     assert isinstance(future.exception(), LeadershipLostError)
     cluster.heal()

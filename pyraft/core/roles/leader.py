@@ -142,6 +142,7 @@ class Leader:
                 case PeerHeard():
                     self._reads.look()
                     self._transfers.go_on()  # it may have waited for voters that are free
+                    self._changes.peer_responded()
                 case ForeignLogFound(session=session):
                     self._on_foreign(session)
                 case HigherTermSeen(session=session) if session.alive and not self._peers.is_leaving(session):

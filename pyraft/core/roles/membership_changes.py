@@ -16,12 +16,13 @@ from ...errors import ConfigError, EnqueueTimeoutError, ForeignLogError, RaftErr
 from ...futures import RaftFuture
 from ...transport.base import check_newcomers
 from ..context import NodeContext
-from ..rules.reconfiguration import Change, MembershipChange, next_configuration
+from ..rules.reconfiguration import Change, MembershipChange, needs_quorum_probe, next_configuration
 from ..shared.events import AddressLookedAt, MembershipRequested
 from ..shared.foreign_logs import ADVICE, describe_foreign
 from ..shared.leadership import Session
 from .moving import look_before_moving
 from .peers import Peers
+from .quorum_probe import QuorumProbe
 
 _UNREACHABLE_AFTER = 10
 """Election timeouts without a word after which a server that is to vote is given up."""
@@ -54,6 +55,7 @@ class MembershipChanges:
         self._catching_up: _CatchingUp | None = None
         self._looking: MembershipRequested | None = None  # somebody asks who is at its address
         self._looked: MembershipRequested | None = None
+        self._probe: QuorumProbe | None = None
         self._is_going_on = False
 
     def add(self, request: MembershipRequested) -> None:
@@ -68,7 +70,7 @@ class MembershipChanges:
 
     @property
     def _is_preparing_any(self) -> bool:
-        return self._catching_up is not None or self._looking is not None
+        return self._catching_up is not None or self._looking is not None or self._probe is not None
 
     def is_preparing(self, server_id: str) -> bool:
         """Whether that server is being brought up to date."""
@@ -82,15 +84,22 @@ class MembershipChanges:
         try:
             if self._catching_up is not None:
                 self._look_at_round(self._catching_up)
+            if self._probe is not None:
+                self._poll(self._probe)
             while self._waiting and not self._is_preparing_any and self._leader.can_change():
                 self._begin(self._waiting.popleft())
         finally:
             self._is_going_on = False
 
+    def peer_responded(self) -> None:
+        """Continue a change that is waiting for responses from the remaining voters."""
+        if self._probe is not None:
+            self.go_on()
+
     def wake_at(self) -> float:
         """When to call ``expire`` at the latest."""
         requests = [*self._waiting]
-        soonest = inf
+        soonest = inf if self._probe is None else self._probe.wake_at
         if self._catching_up is not None:
             requests.append(self._catching_up.request)
             since = self._node.runtime.now() if self._catching_up.round else self._catching_up.began
@@ -115,8 +124,10 @@ class MembershipChanges:
             requests.append(self._catching_up.request)
         if self._looking is not None:
             requests.append(self._looking)
+        if self._probe is not None:
+            requests.append(self._probe.request)
         self._waiting.clear()
-        self._catching_up = self._looking = None
+        self._catching_up = self._looking = self._probe = None
         self._node.notifier.fail([request.future for request in requests], make_error)
 
     def looked(self, event: AddressLookedAt) -> None:
@@ -172,8 +183,25 @@ class MembershipChanges:
         elif change.kind in (Change.ADD_VOTER, Change.ADD_NONVOTER) and self._is_stranger(change):
             self._peers.begin_catching_up(Server(change.id, change.address, Suffrage.NONVOTER))
             self._begin_round(request, 0)
+        elif needs_quorum_probe(configurations.latest, after, change):
+            self._probe = QuorumProbe(self._node, self._peers, request, after)
+            self._poll(self._probe)
         else:
             self._append(request)
+
+    def _poll(self, probe: QuorumProbe) -> None:
+        outcome = probe.poll()
+        if outcome is False:
+            return
+        self._node.in_hand = probe.request  # as in _begin
+        self._probe = None
+        self._peers.stop_probe()
+        if outcome is not True:
+            self._node.notifier.fail_one(probe.request.future, outcome)
+        elif self._leader.can_change():
+            self._append(probe.request)
+        else:  # a leadership transfer or a restore has started: probe again when it is over
+            self._waiting.appendleft(probe.request)
 
     def _is_stranger(self, change: MembershipChange) -> bool:
         """Whether nobody has looked yet at the log that the server brings."""

@@ -88,6 +88,14 @@ class Peers:
         for peer in self.by_id.values():
             peer.heartbeat.beat_now()
 
+    def start_probe(self, now: float) -> None:
+        """Send heartbeats, and wake the main thread for each response to a request sent after ``now``."""
+        self._leadership.probed_at = now  # before the heartbeats: their threads read it
+        self.beat_now()
+
+    def stop_probe(self) -> None:
+        self._leadership.probed_at = inf
+
     # -- coming and going --------------------------------------------------------------------------
 
     def follow_configuration(self) -> None:

@@ -8,11 +8,13 @@ Source: dissertation §4.1 (single-server changes; §4.3 describes the others, w
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
 from enum import Enum
 
 from ...configuration import Configuration, Server, Suffrage, check_configuration
-from ...errors import ConfigError
+from ...errors import ConfigError, QuorumLossError
+from ...names import shown
 
 
 class Change(Enum):
@@ -32,10 +34,16 @@ class MembershipChange:
     id: str
     address: str = ""
     prev_index: int = 0
+    force: bool = False
+    """Append the change even if the remaining voters that are reachable are not a quorum."""
+    fail_fast: bool = False
+    """Do not wait for a response from a voter that has already been silent for an election timeout."""
 
     def __str__(self) -> str:
         where = f", {self.address!r}" if self.address else ""
-        return f"{self.kind.value}({self.id!r}{where})"
+        # demote_voter() takes no address; the server offers that combination as adding a non-voter.
+        kind = Change.ADD_NONVOTER if where and self.kind is Change.DEMOTE_VOTER else self.kind
+        return f"{kind.value}({self.id!r}{where})"
 
 
 def next_configuration(current: Configuration, index: int, change: MembershipChange) -> Configuration:
@@ -62,6 +70,25 @@ def next_configuration(current: Configuration, index: int, change: MembershipCha
     return after
 
 
+def needs_quorum_probe(current: Configuration, after: Configuration, change: MembershipChange) -> bool:
+    """Return whether the leader must reach a quorum of ``after`` before it appends ``change``."""
+    return not change.force and len(after.voters) < len(current.voters)
+
+
+def quorum_loss(
+    change: MembershipChange, after: Configuration, unreachable: Sequence[str]
+) -> QuorumLossError:
+    """Return the error for a change that needs the ``unreachable`` voters for a quorum of ``after``."""
+    verb = "remove" if change.kind is Change.REMOVE_SERVER else "demote"
+    remaining = ", ".join([shown(voter.id) for voter in after.voters])
+    missing = ", ".join([shown(id) for id in unreachable])
+    return QuorumLossError(
+        f"cannot {verb} voter {shown(change.id)}: the cluster would lose quorum (remaining voters: {remaining}; "
+        f"unreachable: {missing}). Nothing was changed. Restart {missing}, or call "
+        f"remove_server({unreachable[0]!r}) first"
+    )
+
+
 def _changed(current: Configuration, change: MembershipChange) -> tuple[Server, ...]:
     known = current.find(change.id)
     if change.kind is Change.ADD_VOTER:
@@ -74,7 +101,7 @@ def _changed(current: Configuration, change: MembershipChange) -> tuple[Server, 
         members = ", ".join(server.id for server in current.servers)
         raise ConfigError(f"{change}: there is no server {change.id!r}; the members are {members}")
     if change.kind is Change.DEMOTE_VOTER:
-        return _with(current, replace(known, suffrage=Suffrage.NONVOTER))
+        return _with(current, Server(change.id, change.address or known.address, Suffrage.NONVOTER))
     return tuple(server for server in current.servers if server.id != change.id)
 
 

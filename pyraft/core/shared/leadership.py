@@ -30,6 +30,7 @@ class Leadership:
         sessions: of the present peers, for people who look; replaced whole.
         asked_at: when the oldest question was asked that waits for a majority's answers;
             infinite if there is none.
+        probed_at: when the running quorum probe started (roles/quorum_probe.py); infinite if there is none.
         is_readable: the commit index covers all that was ever acknowledged, and the FSM has nothing
             that is not committed.
         is_lease_over: another server was, or is about to be, told to stand: the promises of the
@@ -50,6 +51,7 @@ class Leadership:
         "is_readable",
         "latest_request",
         "lease",
+        "probed_at",
         "sessions",
         "term",
         "write_began_at",
@@ -63,6 +65,7 @@ class Leadership:
         self.commit_index = commit_index
         self.write_began_at: float | None = None
         self.asked_at = inf
+        self.probed_at = inf
         self.is_readable = False
         self.is_lease_over = False
         self.latest_request: AppendEntriesRequest | None = None
@@ -142,7 +145,7 @@ class Session:
         """
         if sent_at > self.contact:
             self.contact = sent_at
-        return sent_at > self.leadership.asked_at
+        return sent_at > self.leadership.asked_at or sent_at > self.leadership.probed_at
 
     def may_send(self, now: float, patience: float) -> bool:
         """False once the session ended, or while the leader's disk has stalled for too long."""

@@ -81,6 +81,11 @@ def _any_target(cluster: SimCluster, rng: random.Random) -> SimServer:
     return rng.choice(list(cluster.servers.values()))
 
 
+def forces_change(cluster: SimCluster) -> bool:
+    """Decide whether an operator skips the quorum check.  Raft must stay safe either way."""
+    return cluster.scheduler.fresh_random("force").random() < 0.5
+
+
 class Churn(Askers):
     """Operators change who is a member, also in ways that are not allowed.
 
@@ -149,7 +154,8 @@ class Churn(Askers):
 
     def _demote(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
         id = self._any_voter(cluster, members, rng)
-        self._change(cluster, rng, id, lambda raft, prev, s: raft.demote_voter(id, prev, s))
+        force = forces_change(cluster)
+        self._change(cluster, rng, id, lambda raft, prev, s: raft.demote_voter(id, prev, s, force=force))
 
     def _remove(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
         others = [one.id for one in members.servers if one.suffrage is not Suffrage.VOTER]
@@ -159,7 +165,8 @@ class Churn(Askers):
             id = rng.choice(others)
         else:
             return
-        self._change(cluster, rng, id, lambda raft, prev, s: raft.remove_server(id, prev, s))
+        force = forces_change(cluster)
+        self._change(cluster, rng, id, lambda raft, prev, s: raft.remove_server(id, prev, s, force=force))
 
     def _any_voter(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> str:
         leader = cluster.current_leader()
@@ -347,7 +354,7 @@ class ChangeAtThaw(AskAtThaw):
         id, address, seconds = other.id, other.address, rng.choice([0.1, 1.0])
         change: Question = lambda raft: raft.add_voter(id, address, timeout=seconds)  # noqa: E731
         if other.suffrage is Suffrage.VOTER and len(members.voters) > 3:
-            change = lambda raft: raft.demote_voter(id, timeout=seconds)  # noqa: E731
+            change = lambda raft: raft.demote_voter(id, timeout=seconds, force=True)  # noqa: E731
         says_where: Question = lambda raft: raft.add_nonvoter(moved.id, moved.address, timeout=seconds)  # noqa: E731
         return [(Kind.CHANGE, says_where), (Kind.CHANGE, change), (Kind.VERIFY, _verify), (Kind.READ, _read)]
 

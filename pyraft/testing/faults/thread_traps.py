@@ -196,7 +196,7 @@ class CutWithChange(Adversary):
         def ask() -> None:
             with suppress(RaftError, TimeoutError):
                 if raft.get_configuration().result(1.0).is_voter(other.id):
-                    raft.demote_voter(other.id, timeout=2.0).result(3.0)
+                    raft.demote_voter(other.id, timeout=2.0, force=True).result(3.0)
                 else:
                     raft.add_voter(other.id, other.address, timeout=2.0).result(3.0)
 

@@ -21,6 +21,7 @@ from ...errors import (
     NothingNewToSnapshotError,
     NotLeaderError,
     NotVoterError,
+    QuorumLossError,
     RaftError,
     RaftShutdownError,
     ReadTimeoutError,
@@ -62,6 +63,7 @@ _SENSIBLE: dict[Kind, tuple[type[RaftError], ...]] = {
         LeadershipLostError,
         EnqueueTimeoutError,
         LeadershipTransferInProgressError,
+        QuorumLossError,
     ),
     Kind.TRANSFER: (
         TransferFailedError,

@@ -7,6 +7,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from ...judges.question_watch import Kind
+from ..member_faults import forces_change
 from .stage import Stage
 
 if TYPE_CHECKING:
@@ -60,10 +61,11 @@ def empty_server(stage: Stage) -> SimServer | None:
 def _take_vote(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     server = leader if rng.random() < 0.3 else rng.choice(stage.voters())
     id, seconds = server.id, rng.choice([None, _patience(stage)])
+    force = forces_change(stage.cluster)
     if rng.random() < 0.6:
-        stage.ask(leader, Kind.CHANGE, lambda raft: raft.remove_server(id, timeout=seconds))
+        stage.ask(leader, Kind.CHANGE, lambda raft: raft.remove_server(id, timeout=seconds, force=force))
     else:
-        stage.ask(leader, Kind.CHANGE, lambda raft: raft.demote_voter(id, timeout=seconds))
+        stage.ask(leader, Kind.CHANGE, lambda raft: raft.demote_voter(id, timeout=seconds, force=force))
     return server
 
 

@@ -1,0 +1,155 @@
+"""The leader rejects a removal or demotion that would leave the reachable voters without a quorum."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft.config import Config
+from pyraft.errors import ConfigError, LeadershipLostError, NotLeaderError, QuorumLossError
+from pyraft.testing import SimCluster
+from pyraft.testing.sim_kv import encode_command
+
+QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
+both_calls = pytest.mark.parametrize("call", ["remove_server", "demote_voter"])
+
+
+def write(cluster):
+    cluster.apply(encode_command("k", ("put", "1")))
+
+
+def roles(cluster):
+    """Return the leader and the list of its followers."""
+    leader = cluster.leader()
+    return leader, [server for server in cluster.servers.values() if server is not leader]
+
+
+def voters(server):
+    return {voter.id for voter in server.raft.status().configuration.voters}
+
+
+@both_calls
+@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("target", ["follower", "leader"])
+@pytest.mark.parametrize("down_for", [0.0, 2.0])
+def test_a_running_voter_that_the_quorum_needs_keeps_its_vote(call, size, target, down_for):
+    with SimCluster(size, 1, config=QUICK) as cluster:
+        write(cluster)
+        leader, followers = roles(cluster)
+        term = leader.raft.term
+        for server in followers[: size // 2]:
+            cluster.crash(server)
+        cluster.run(down_for)
+
+        error = getattr(leader.raft, call)(leader.id if target == "leader" else followers[-1].id).exception(5)
+
+        assert isinstance(error, QuorumLossError)
+        write(cluster)
+        assert (cluster.leader(), leader.raft.term, len(voters(leader))) == (leader, term, size)
+
+
+def test_the_error_names_the_unreachable_voter_and_its_advice_works():
+    with SimCluster(3, 2, config=QUICK) as cluster:
+        leader, (down, running) = roles(cluster)
+        cluster.partition([down])
+        remaining = ", ".join(sorted([leader.id, down.id]))
+
+        assert str(leader.raft.remove_server(running.id).exception(5)) == (
+            f"cannot remove voter {running.id}: the cluster would lose quorum (remaining voters: {remaining}; "
+            f"unreachable: {down.id}). Nothing was changed. Restart {down.id}, or call "
+            f"remove_server({down.id!r}) first"
+        )
+        leader.raft.remove_server(down.id).result(5)
+        leader.raft.remove_server(running.id).result(5)
+        assert voters(leader) == {leader.id}
+
+
+@both_calls
+def test_a_new_leader_does_not_assume_that_its_dead_predecessor_is_reachable(call):
+    with SimCluster(3, 3, config=QUICK) as cluster:
+        old, followers = roles(cluster)
+        cluster.crash(old)
+        leader = cluster.leader()
+        running = next(server for server in followers if server is not leader)
+
+        rejected, accepted = (getattr(leader.raft, call)(server.id) for server in (running, old))
+
+        assert isinstance(rejected.exception(5), QuorumLossError)
+        accepted.result(5)
+        assert voters(leader) == {leader.id, running.id}
+
+
+@both_calls
+@pytest.mark.parametrize("size", [2, 3, 5])
+def test_a_change_right_after_an_election_takes_only_a_few_round_trips(call, size):
+    with SimCluster(size, 4) as cluster:
+        leader, followers = roles(cluster)
+        getattr(leader.raft, call)(followers[0].id).result(cluster.config.heartbeat_timeout / 20)
+
+
+def test_a_zero_timeout_does_not_cut_the_check_short():
+    with SimCluster(3, 5, config=QUICK) as cluster:
+        write(cluster)
+        leader, followers = roles(cluster)
+        leader.raft.remove_server(followers[0].id, timeout=0).result(5)
+
+
+def test_a_voter_that_restarts_during_the_check_counts():
+    with SimCluster(3, 6) as cluster:
+        write(cluster)
+        leader, (down, running) = roles(cluster)
+        cluster.crash(down)
+        cluster.run(5)
+        removal = leader.raft.remove_server(running.id)
+        cluster.run(0.1)
+        cluster.restart(down)
+
+        removal.result(5)
+
+
+def test_each_queued_removal_is_checked_against_the_voters_that_the_previous_one_left():
+    with SimCluster(5, 7, config=QUICK) as cluster:
+        leader, (down, *running) = roles(cluster)
+        cluster.crash(down)
+
+        removals = [leader.raft.remove_server(server.id) for server in running]
+
+        assert [type(one.exception(5)) for one in removals] == [type(None), type(None), QuorumLossError]
+        write(cluster)
+
+
+def test_a_leader_that_steps_down_during_the_check_fails_the_change():
+    with SimCluster(3, 8, config=QUICK) as cluster:
+        write(cluster)
+        leader, followers = roles(cluster)
+        cluster.partition([leader])
+
+        assert isinstance(leader.raft.remove_server(followers[0].id).exception(5), NotLeaderError)
+        assert len(voters(leader)) == 3
+
+
+def test_a_change_is_not_appended_during_a_leadership_transfer_that_started_during_the_check():
+    with SimCluster(5, 9, config=QUICK) as cluster:
+        write(cluster)
+        leader, (down, running, *_) = roles(cluster)
+        cluster.freeze(down)
+
+        removal, transfer = leader.raft.remove_server(running.id), leader.raft.leadership_transfer(down.id)
+
+        cluster.run(QUICK.election_timeout / 2)
+        assert not transfer.done() and running.id in voters(leader)
+        removal.result(5)
+
+
+@both_calls
+def test_force_skips_the_check(call):
+    with SimCluster(3, 10, config=QUICK) as cluster:
+        write(cluster)
+        leader, (down, running) = roles(cluster)
+        cluster.crash(down)
+        with pytest.raises(ConfigError, match="force must be True or False, got 'no'"):
+            getattr(leader.raft, call)(running.id, force="no")
+
+        assert isinstance(
+            getattr(leader.raft, call)(running.id, force=True).exception(5), LeadershipLostError
+        )
+        assert voters(leader) == {leader.id, down.id}
