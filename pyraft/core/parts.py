@@ -14,6 +14,7 @@ from ..messages import RpcHeader
 from ..names import shown
 from ..transport.base import Transport
 from .runtime.threads import Inbox, Runtime
+from .shared.problems import Problems
 from .shared.state import NodeState
 from .threads.fsm_runner import FsmRunner
 from .threads.notifier import Notifier
@@ -21,6 +22,8 @@ from .threads.notifier import Notifier
 
 class Parts:
     """What the threads of one server share.  Made by node.py, as a part of its NodeContext."""
+
+    problems: Problems  # Set by NodeContext.
 
     def __init__(
         self,

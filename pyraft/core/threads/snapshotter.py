@@ -20,6 +20,7 @@ from ...errors import (
     NothingNewToSnapshotError,
     RaftError,
     RaftShutdownError,
+    SnapshotFailedError,
     StorageError,
 )
 from ...futures import RaftFuture, SnapshotFuture
@@ -272,6 +273,8 @@ class Snapshotter:
                 if self._served and not self._give_newest(newer_than):
                     self._take(0)
         except RaftError as error:
+            if isinstance(error, SnapshotFailedError):
+                self._node.problems.note("snapshot", f"cannot take a snapshot: {error}")
             served, self._served = self._served, []
             for future in served:
                 self._node.notifier.fail_one(future, error)
@@ -309,6 +312,7 @@ class Snapshotter:
             )
         finally:
             self._is_persisting = False
+        self._node.problems.note("snapshot", None)
         took = self._node.runtime.now() - began
         self._node.metrics.snapshot_seconds.add(took)
         self._node.log.info(
