@@ -26,6 +26,7 @@ from ..log import Log
 from ..raft import Raft
 from ..runtime import Runtime, ThreadRuntime
 from ..store import Sessions, Store, extensions
+from ..store.asking import check_command_limits
 from ..store.packing import pack, unpack
 from .forwarding import Forwarder, Job
 from .majority import demote, remove
@@ -389,6 +390,9 @@ class Gateway:
     def _do(self, order: Order, done: Callable[[Outcome], None]) -> None:
         """Carry out ``order`` as the leader, and call ``done`` later, once."""
         try:
+            match order:
+                case ["apply" | "keep", bytes(command), *_]:
+                    check_command_limits(self.fsm, command)  # An older follower forwards it unchecked.
             match order:
                 case ["apply", bytes(command), *_] if self._sessions is not None:
                     # Of none, but answered in bytes as those of sessions are.

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from ..errors import RaftError, ReadTimeoutError, UnsupportedProtocolError
 from ..store import Store, check_command, commands, extensions
+from ..store.answers import refusal
 from .fresh import read_fresh
 from .gateway import Gateway
 from .measuring import exposition
@@ -180,7 +181,10 @@ async def _apply(gateway: Gateway, request: Request, name: str) -> Answer:
     check_command(gateway.fsm, command)
     result = await in_time(gateway.apply(command, request.timeout), request)
     if not isinstance(result, bytes | str | int | float | None):
-        return in_json(200, _without_bytes(result))
+        try:
+            return in_json(200, _without_bytes(result))
+        except (TypeError, RecursionError):  # JSON cannot express an extension type or very deep nesting.
+            raise refusal("ResultNotSendable", type(result).__name__) from None
     return Answer(
         200, result if isinstance(result, bytes) else b"" if result is None else str(result).encode()
     )

@@ -13,7 +13,7 @@ from ..raft import Raft
 from ..runtime import Runtime
 from ..store import Sessions, check_command, extensions, pack_answer, pack_refusal
 from ..store.answers import was_not_admitted
-from ..store.packing import pack, unpack
+from ..store.packing import pack, unpack_request
 from .keeper import Keeper
 from .orders import ANSWERED, MOVED, REFUSED, UNKNOWN, WRONG_COMMAND, Order, Outcome, outcome_of
 
@@ -177,7 +177,7 @@ class SessionOrders:
     # -- commands --------------------------------------------------------------------------------
 
     def _apply(self, session: int, request: _Request, done: Done) -> list[RaftFuture[bytes]]:
-        wrong = self._wrong_command(request)
+        wrong = self._wrong_command(session, request)
         if wrong is not None:
             done(wrong)
             return []
@@ -216,7 +216,7 @@ class SessionOrders:
             answers.append(outcome.data)
         return Outcome(ANSWERED, pack_answer([self._index(), answers]))
 
-    def _wrong_command(self, request: _Request) -> Outcome | None:
+    def _wrong_command(self, session: int, request: _Request) -> Outcome | None:
         """Look at all before one gets into the log: a command with a number cannot be taken back."""
         most = self._raft.config.max_command_bytes - EXTENSION_BYTES
         for number, (command, _) in enumerate(request.commands, request.number):
@@ -225,6 +225,8 @@ class SessionOrders:
                     raise CommandTooLargeError(f"it has {len(command)} bytes, and may have {most}")
                 check_command(self._sessions, command)
             except (ConfigError, CommandTooLargeError) as error:
+                if len(command) <= most and self._sessions.is_open(session, number + 1):
+                    continue  # A retry of a command that an older leader admitted: it gets its stored result.
                 is_too_large = isinstance(error, CommandTooLargeError)
                 return Outcome(WRONG_COMMAND, [number, is_too_large, str(error)])
         return None
@@ -289,7 +291,7 @@ def _read(body: bytes) -> _Request:
     Raises:
         ConfigError, CommandTooLargeError: it makes no sense, or is too much.
     """
-    fields = unpack(body)
+    fields = unpack_request(body)
     match fields:
         case [1, int(number), int(below), list(commands), *more] if 0 <= below <= number < 1 << 62:
             ttl = more[0] if more and isinstance(more[0], float) else 0.0

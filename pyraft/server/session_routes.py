@@ -6,7 +6,7 @@ import asyncio
 from math import inf
 
 from ..errors import ConfigError
-from ..store.packing import pack, unpack
+from ..store.packing import pack, unpack_request
 from .fresh import read_fresh
 from .gateway import Gateway
 from .messages import MOST_BODY_BYTES, Answer, Refusal, Request, in_time
@@ -40,7 +40,7 @@ async def end_session(gateway: Gateway, request: Request, name: str) -> Answer:
 
 
 async def read(gateway: Gateway, request: Request, name: str) -> Answer:
-    match unpack(await request.body()):
+    match unpack_request(await request.body()):
         case [1, float() | int() as max_age, int(seen), reads, *_] if 0 <= max_age <= inf and seen >= 0:
             reads = check_reads(reads)
         case _:

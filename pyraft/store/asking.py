@@ -5,6 +5,7 @@ from __future__ import annotations
 from ..fsm import FSM
 from . import commands
 from .answers import pack_refusal, refusal
+from .limits import check_limits
 from .replicated import Replicated, check_call, run_query
 from .sessions import Sessions
 from .store import Store
@@ -21,6 +22,19 @@ def check_command(fsm: FSM, data: bytes) -> None:
         commands.check(data)
     elif isinstance(inner, Replicated):
         check_call(inner, data)
+
+
+def check_command_limits(fsm: FSM, data: bytes) -> None:
+    """Check only the limits of a command, without decoding it. Commands of a custom FSM are opaque and pass.
+
+    Raises:
+        ConfigError, CommandTooLargeError: The command is beyond the limits.
+    """
+    inner = _inside(fsm)
+    if isinstance(inner, Store):
+        commands.check_cost(data)
+    elif isinstance(inner, Replicated):
+        check_limits(data)
 
 
 def answer_query(fsm: FSM, question: bytes) -> bytes:

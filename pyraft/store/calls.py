@@ -14,6 +14,7 @@ from inspect import Parameter
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast
 
 from ..errors import ConfigError
+from .limits import check_limits
 from .packing import pack, unpack
 
 P = ParamSpec("P")
@@ -124,6 +125,7 @@ def encode_call(method: Callable[Concatenate[Any, P], Any], *args: P.args, **kwa
 
     Raises:
         ConfigError: it is neither a command nor a query, or the arguments do not fit or cannot be sent.
+        CommandTooLargeError: The arguments contain too many values.
     """
     call = getattr(method, MARK, None)
     if not isinstance(call, Call):
@@ -133,6 +135,7 @@ def encode_call(method: Callable[Concatenate[Any, P], Any], *args: P.args, **kwa
             f"{call.name} is the method of one object: pass it as {type(method.__self__).__name__}.{call.name}"
         )
     packed = pack([VERSION, call.name, call.arguments(args, kwargs)])
+    check_limits(packed, f"the call of {call.name}")
     return packed if call.kind == "command" else _QUERY + packed.removeprefix(_HEAD)
 
 

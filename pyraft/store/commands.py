@@ -15,6 +15,7 @@ from typing import Any
 
 from ..config import LARGEST_MESSAGE_BYTES
 from ..errors import CommandTooLargeError, ConfigError
+from .limits import check_limits
 from .packing import pack, unpack
 
 VERSION = 1
@@ -23,6 +24,7 @@ MOST_NOTE_BYTES = 1024
 MOST_KEYS = 10_000
 MOST_SLOTS = 1_000_000
 LARGEST_NUMBER = (1 << 63) - 1
+_SMALL_BYTES = 4096
 
 
 def write(
@@ -85,7 +87,17 @@ def check(data: bytes) -> None:
     Raises:
         ConfigError, CommandTooLargeError: the Store would never take it.
     """
+    check_cost(data)
     decode(data)
+
+
+def check_cost(data: bytes) -> None:
+    """Reject a command that would be expensive to decode.
+
+    A small command needs no scan: it is cheap to decode, and ``decode`` checks the type of every field.
+    """
+    if len(data) > _SMALL_BYTES:
+        check_limits(data)
 
 
 def decode(data: bytes) -> list[Any]:
@@ -108,6 +120,11 @@ def decode(data: bytes) -> list[Any]:
 def check_key(name: str, key: Any) -> None:
     """Raise ConfigError unless ``key`` can be one."""
     if type(key) is not str or not key:
+        if isinstance(key, str) and type(key) is not str:
+            raise ConfigError(
+                f"{name} must be a plain str, got {type(key).__name__}, a subclass of str. Pass the .value of an "
+                f"enum member, or convert it with str()"
+            )
         raise ConfigError(f"{name}={_short(key)} is not a text of at least one character")
     try:
         length = len(key) if key.isascii() else len(key.encode())

@@ -10,21 +10,32 @@ Versions that do not know it read the rest as before.
 
 from __future__ import annotations
 
-from functools import reduce
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial, reduce
 from hashlib import blake2b
-from operator import getitem
+from itertools import accumulate, chain
+from math import isnan
 from types import NoneType
 from typing import Any
 
 import msgpack
 
 from ..errors import ConfigError
+from .nesting import Container, container_of, pack_nested, unpack_nested
 
 PLAIN = frozenset({NoneType, bool, int, float, str, bytes, list, dict, tuple, set, frozenset})
 
 _TUPLE, _SET, _FROZENSET, _INTEGER = 1, 2, 3, 4
 
+_ESCAPED, _ESCAPE_PREFIX = 127, b"pyraft-ext"
+"""Wraps an ``ExtType`` in the state whose code is one of ours. Older versions admitted those as arguments."""
+
 _NESTING = frozenset({list, dict, set, tuple})
+_COLLECTIONS = _NESTING | {frozenset}
+
+_MAX_NESTED_DECODERS = 8
+"""Each nested tuple or set starts another decoder, which takes 40 KiB of the C stack. Too many crash the process."""
 
 _PLACES = "(places)"
 """No attribute has that name: a checksum of all others, and the paths to each thing that is in several places.
@@ -33,7 +44,7 @@ An older version keeps it beside a state that goes on, and then the checksum is 
 """
 
 Path = list[Any]
-"""Keys and numbers, from the outermost dict on."""
+"""Keys and numbers, from the outermost dict on. A NaN key cannot be looked up, so it is given as ``[position]``."""
 
 
 def pack_state(values: dict[str, Any]) -> bytes:
@@ -70,6 +81,49 @@ def unpack_state(data: bytes) -> Any:
 
 
 def _pack(value: Any) -> bytes:
+    with suppress(ValueError, RecursionError):  # Too deep for this build of msgpack, or circular.
+        packed = _pack_shallow(value)
+        if not _has_extension(value):
+            return packed
+    packer = msgpack.Packer(default=_mark, strict_types=True, unicode_errors="surrogatepass")
+    return pack_nested(value, partial(_encode, packer))
+
+
+def _has_extension(value: Any) -> bool:
+    """Return whether ``value`` contains an ``ExtType``, which msgpack writes without calling ``_mark``."""
+    level = [value]
+    while level:
+        kinds = set(map(type, level))
+        if msgpack.ExtType in kinds:
+            return True
+        inner = [] if kinds.isdisjoint(_COLLECTIONS) else [one for one in level if type(one) in _COLLECTIONS]
+        level = list(chain.from_iterable([*inner, *(one.values() for one in inner if type(one) is dict)]))
+    return False
+
+
+def _encode(packer: msgpack.Packer, value: Any) -> bytes | Container:
+    """Encode one value for ``pack_nested``, in the format of ``_mark``."""
+    kind = type(value)
+    if kind is list or kind is dict:
+        return container_of(value, packer)
+    if kind is tuple:
+        header = packer.pack_array_header(len(value))
+        return Container(header, value, lambda pieces: _pack_extension(_TUPLE, pieces))
+    if kind is set or kind is frozenset:
+        code = _SET if kind is set else _FROZENSET
+        # A member is a scalar, a tuple or a frozenset, so each piece is one whole member.
+        return Container(b"", value, lambda pieces: _pack_extension(code, sorted(pieces)))
+    if kind is msgpack.ExtType and value.code in (_TUPLE, _SET, _FROZENSET, _INTEGER, _ESCAPED):
+        return _pack_extension(_ESCAPED, [_ESCAPE_PREFIX, bytes([value.code]), value.data])
+    packed: bytes = packer.pack(value)
+    return packed
+
+
+def _pack_extension(code: int, pieces: list[bytes]) -> bytes:
+    return _pack_shallow(msgpack.ExtType(code, b"".join(pieces)))
+
+
+def _pack_shallow(value: Any) -> bytes:
     packed: bytes = msgpack.packb(value, default=_mark, strict_types=True, unicode_errors="surrogatepass")
     return packed
 
@@ -77,10 +131,10 @@ def _pack(value: Any) -> bytes:
 def _mark(value: Any) -> msgpack.ExtType:
     kind = type(value)
     if kind is tuple:
-        return msgpack.ExtType(_TUPLE, _pack(list(value)))
+        return msgpack.ExtType(_TUPLE, _pack_shallow(list(value)))
     if kind is set or kind is frozenset:
         # In the order of their bytes: that of the set differs from process to process.
-        items = b"".join(sorted(map(_pack, value)))
+        items = b"".join(sorted(map(_pack_shallow, value)))
         return msgpack.ExtType(_SET if kind is set else _FROZENSET, items)
     if kind is int:
         return msgpack.ExtType(_INTEGER, value.to_bytes(value.bit_length() // 8 + 1, signed=True))
@@ -90,18 +144,36 @@ def _mark(value: Any) -> msgpack.ExtType:
 
 
 def _unpack(data: bytes) -> Any:
-    return msgpack.unpackb(data, strict_map_key=False, ext_hook=_from_mark, unicode_errors="surrogatepass")
+    with suppress(msgpack.StackError, RecursionError):
+        return _unpack_shallow(data, 0)
+    containers: dict[int, Callable[[list[Any]], Any]] = {
+        _TUPLE: lambda items: tuple(*items),
+        _SET: set,
+        _FROZENSET: frozenset,
+    }
+    hook = partial(_from_mark, 0)
+    return unpack_nested(data, containers=containers, ext_hook=hook, unicode_errors="surrogatepass")
 
 
-def _from_mark(code: int, data: bytes) -> Any:
+def _unpack_shallow(data: bytes, depth: int) -> Any:
+    hook = partial(_from_mark, depth + 1)
+    return msgpack.unpackb(data, strict_map_key=False, ext_hook=hook, unicode_errors="surrogatepass")
+
+
+def _from_mark(depth: int, code: int, data: bytes) -> Any:
+    if depth > _MAX_NESTED_DECODERS:
+        raise RecursionError("too many nested tuples and sets")
     if code == _TUPLE:
-        return tuple(_unpack(data))
+        return tuple(_unpack_shallow(data, depth))
     if code == _INTEGER:
         return int.from_bytes(data, signed=True)
+    if code == _ESCAPED and data.startswith(_ESCAPE_PREFIX) and data != _ESCAPE_PREFIX:
+        return msgpack.ExtType(data[len(_ESCAPE_PREFIX)], data[len(_ESCAPE_PREFIX) + 1 :])
     if code not in (_SET, _FROZENSET):
-        raise ValueError(f"the state has a value of the unknown kind {code}")
+        return msgpack.ExtType(code, data)
+    hook = partial(_from_mark, depth + 1)
     items = msgpack.Unpacker(
-        strict_map_key=False, ext_hook=_from_mark, unicode_errors="surrogatepass", max_buffer_size=len(data)
+        strict_map_key=False, ext_hook=hook, unicode_errors="surrogatepass", max_buffer_size=len(data)
     )
     items.feed(data)
     return set(items) if code == _SET else frozenset(items)
@@ -143,26 +215,39 @@ def _places(values: dict[str, Any], repeated: set[int]) -> list[list[Path]]:
             if len(paths) > 1:
                 continue
         if type(value) is not set:
-            inside = value.items() if type(value) is dict else enumerate(value)
+            inside = _steps(value) if type(value) is dict else enumerate(value)
             waiting += [(one, [*path, step]) for step, one in inside if type(one) in _NESTING]
     return list(found.values())
+
+
+def _steps(value: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    for position, (key, one) in enumerate(value.items()):
+        yield [position] if type(key) is float and isnan(key) else key, one
+
+
+def _key(outer: Any, step: Any) -> Any:
+    return list(outer)[step[0]] if type(step) is list else step
+
+
+def _child(outer: Any, step: Any) -> Any:
+    return outer[_key(outer, step)]
 
 
 def _join(values: dict[str, Any], places: list[list[Path]]) -> None:
     """Put what the first path leads to where the others lead."""
     for first, *others in places:
-        thing = reduce(getitem, first, values)
+        thing = reduce(_child, first, values)
         for path in others:
             _put(values, path, thing)
 
 
 def _put(values: dict[str, Any], path: Path, thing: Any) -> None:
-    *path, step = path
-    outer: Any = reduce(getitem, path, values)
-    if type(outer) is tuple:
-        _put(values, path, (*outer[:step], thing, *outer[step + 1 :]))
-    else:
-        outer[step] = thing
+    outers: list[Any] = list(accumulate(path[:-1], _child, initial=values))
+    for outer, step in zip(reversed(outers), reversed(path), strict=True):
+        if type(outer) is not tuple:
+            outer[_key(outer, step)] = thing
+            return
+        thing = (*outer[:step], thing, *outer[step + 1 :])
 
 
 def _sum(packed: bytes) -> bytes:

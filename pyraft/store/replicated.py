@@ -8,12 +8,13 @@ from threading import RLock
 from typing import Any, BinaryIO, Self
 
 from ..configuration import Configuration
-from ..errors import ConfigError, CorruptStoreError
+from ..errors import CommandTooLargeError, ConfigError, CorruptStoreError
 from ..fsm import FSM, ConfigurationStore
 from ..log import Log
 from .answers import pack_answer, pack_refusal, refusal
 from .attributes import Attributes, is_method
 from .calls import MARK, Call, UnknownCall, decode_call, is_query
+from .limits import check_limits
 from .packing import pack, unpack
 from .plain import PLAIN, unpack_state
 
@@ -157,6 +158,10 @@ ConfigurationStore.register(Replicated)
 def run_query(owner: Replicated, question: bytes) -> bytes:
     """The stored answer to a call of a ``@query``.  On any thread."""
     try:
+        check_limits(question, "the query")
+    except (ConfigError, CommandTooLargeError) as error:
+        return pack_refusal(error)
+    try:
         name, arguments = decode_call(question)
     except ConfigError:
         return pack_refusal(refusal("UnknownQuery"))
@@ -174,6 +179,7 @@ def run_query(owner: Replicated, question: bytes) -> bytes:
 
 def check_call(owner: Replicated, data: bytes) -> None:
     """Raise ConfigError unless ``data`` calls a command that ``owner`` knows."""
+    check_limits(data)
     name, arguments = decode_call(data)
     if is_query(data):
         raise ConfigError(f"{name[:80]}: {refusal('IsQuery').text}")
