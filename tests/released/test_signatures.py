@@ -6,21 +6,79 @@ Later states may add names, optional arguments and fields.  They may not take aw
 from __future__ import annotations
 
 import json
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from pyraft import RaftError
 from pyraft.core.runtime.compiled import is_compiled
-from tests.released.signatures import everything
+from pyraft.store import commands
+from pyraft.testing import SimCluster
+from tests.released.signatures import RETURNED, classes_at, offered
 
-RELEASED = json.loads((Path(__file__).parent / "signatures.json").read_text())
+FILES = {"2e38a56": "signatures.json", "3a9a34c": "signatures-3a9a34c.json"}
+RELEASES = {commit: json.loads((Path(__file__).parent / file).read_text()) for commit, file in FILES.items()}
 
 
-def test_every_released_name_can_be_used_as_before():
+@pytest.mark.parametrize("commit", RELEASES)
+def test_every_released_name_can_be_used_as_before(commit):
     # Python cannot tell which arguments a compiled class takes.
     unknown = ["pyraft.Log cannot be called any more"] if is_compiled() else []
 
-    assert objections(RELEASED, everything()) == unknown
+    assert objections(RELEASES[commit], offered(RELEASES[commit])) == unknown
+
+
+def test_the_documented_methods_of_the_simulators_scheduler_exist():
+    with SimCluster(1, 1) as cluster:
+        assert callable(cluster.scheduler.sleep)
+        assert callable(cluster.scheduler.stacks)
+
+
+@contextmanager
+def renamed(kind):
+    name, kind.__name__ = kind.__name__, "Renamed"
+    try:
+        yield
+    finally:
+        kind.__name__ = name
+
+
+def objections_to(section, name):
+    released = {section: {name: RELEASES["3a9a34c"][section][name]}}
+    return objections(released, offered(released))
+
+
+def test_a_removed_function_is_found_and_an_alias_passes(monkeypatch):
+    take = commands.take
+    monkeypatch.delattr(commands, "take")
+    monkeypatch.delattr(commands, "__all__", raising=False)
+    assert objections_to("pyraft.store.commands", "take") == ["pyraft.store.commands.take is gone"]
+
+    monkeypatch.setattr(commands, "take", take, raising=False)
+    assert objections_to("pyraft.store.commands", "take") == []
+
+
+def test_a_base_class_may_be_renamed_if_its_old_name_stays():
+    with renamed(RaftError):
+        assert objections_to("pyraft", "NotLeaderError") == []
+
+
+def test_a_moved_module_is_found():
+    released = {"pyraft.moved": {"x": {"kind": "value", "type": "int"}}}
+
+    assert objections(released, offered(released)) == ["pyraft.moved.x is gone"]
+
+
+def test_a_returned_class_may_be_renamed_but_its_fields_may_not(monkeypatch):
+    path = "pyraft.store:Lending.holders"
+    (kind,) = classes_at(path)
+    with renamed(kind):
+        assert objections_to(RETURNED, path) == []
+
+    monkeypatch.delattr(kind, "note")
+    monkeypatch.delitem(kind.__annotations__, "note")
+    assert objections_to(RETURNED, path) == [f"{RETURNED} {path}.note is gone"]
 
 
 def objections(released, offered):
