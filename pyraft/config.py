@@ -75,9 +75,10 @@ class Config:
     """A start applies at once what was known to be committed before, without waiting for a leader."""
 
     lease_reads: bool = False
-    """Whether a leader answers reads alone while a majority has promised to elect nobody else; see docs/reads.md.
+    """Serve linearizable reads on the leader without a round trip while it holds leases from a quorum.
 
-    On all servers or on none: those where it is off promise nothing."""
+    Enable it on all servers or on none: a server without it grants no leases.  The assumptions about
+    clocks are in docs/how-to/read-consistently.md."""
 
     snapshot_interval: float = 120.0
     """How often, up to twice that, the server looks whether a snapshot is due."""

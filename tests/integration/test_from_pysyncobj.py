@@ -1,4 +1,4 @@
-"""The program of docs/migrating-from-pysyncobj.md that has an old cluster in it."""
+"""Run the example in docs/how-to/migrate-from-pysyncobj.md that copies the state of a PySyncObj cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PROJECT = Path(__file__).parents[2]
 
 def test_the_state_is_copied(tmp_path):
     pytest.importorskip("pysyncobj")
-    page = (PROJECT / "docs" / "migrating-from-pysyncobj.md").read_text(encoding="utf-8")
+    page = (PROJECT / "docs" / "how-to" / "migrate-from-pysyncobj.md").read_text(encoding="utf-8")
     (program,) = [block.code for block in blocks_of(page, "page") if "import SyncObj" in block.code]
     environment = {**os.environ, "PYTHONPATH": str(PROJECT)}
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""README's program on its first screen, started with README's command lines: in three processes."""
+"""The first examples that a user runs: the README's quickstart and the tutorial's three-process counter."""
 
 import re
 import shutil
@@ -8,12 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.clusters import eventually
-from tests.ports import free_ports
+from pyraft.server import Server
+from tests.integration.clusters import PATIENCE, eventually
+from tests.ports import free_addresses, free_ports
 
 PROJECT = Path(__file__).parent.parent.parent
 README = (PROJECT / "README.md").read_text(encoding="utf-8")
-(PROGRAM,) = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+PROGRAM, CLIENT_PROGRAM = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+TUTORIAL = (PROJECT / "docs" / "tutorial" / "1-replicated-counter.md").read_text(encoding="utf-8")
+QUICKSTART = PROJECT / "examples" / "quickstart.py"
 EXAMPLE = PROJECT / "examples" / "first_cluster.py"
 
 
@@ -47,13 +50,41 @@ class Terminal:
         self.process.wait(30)
 
 
-def test_the_example_is_what_readme_shows():
-    assert EXAMPLE.read_text(encoding="utf-8").endswith(PROGRAM)
+def test_the_readme_shows_the_quickstart_file():
+    assert QUICKSTART.read_text(encoding="utf-8").endswith(PROGRAM)
 
 
-def test_readme_has_the_three_command_lines():
+def test_the_quickstart_prints_what_the_readme_says(tmp_path):
+    program = PROGRAM
+    for number, port in enumerate(free_ports(3), 1):
+        program = program.replace(f"127.0.0.1:721{number}", f"127.0.0.1:{port}")
+
+    assert output_of(program, tmp_path) == "counter: 5\n"
+    assert 'python examples/quickstart.py      # prints "counter: 5"' in README
+
+
+def test_the_client_example_runs_against_a_server(tmp_path):
+    (address,) = free_addresses(1)
+    with Server(
+        tmp_path, id="n1", address=address, clients="127.0.0.1:0", bootstrap={"n1": address}
+    ) as server:
+        printed = output_of(CLIENT_PROGRAM.replace("127.0.0.1:7100", server.clients), tmp_path)
+
+        assert re.fullmatch(r"fencing token: \d+\n", printed)
+        assert server.client().get("colour").result().value == b"blue"
+
+
+def output_of(program, directory):
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=directory, capture_output=True, text=True, timeout=2 * PATIENCE
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_the_tutorial_has_the_three_command_lines():
     for id in ("n1", "n2", "n3"):
-        assert f"\npython examples/first_cluster.py {id}\n" in README
+        assert f"\npython examples/first_cluster.py {id}\n" in TUTORIAL
 
 
 @pytest.mark.parametrize("given", [[], ["n4"]], ids=["nothing", "an unknown name"])

@@ -291,7 +291,7 @@ class Reads(Askers):
                 cluster, server, Kind.READ, lambda raft: raft.read_index(seconds), _PATIENCE, look=look
             )
             if reply.is_overtaken:
-                return  # no server can know when its program looks: docs/reads.md
+                return  # the server cannot know when the caller reads: docs/how-to/read-consistently.md
         if reply.error is None and isinstance(fsm, KvFsm):
             cluster.history.append(
                 Operation(name, key, ("get",), reply.looked, reply.asked_at, reply.looked_at)

@@ -50,14 +50,14 @@ MUTANTS = [
         "core/threads/fsm_runner.py",
         "        if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:\n",
         "        if self._fsm_log.snapshot.index > self.applied_index:\n",
-        "docs/reads.md: who looks after the answer finds no backup that the server had begun to restore",
+        "docs/how-to/read-consistently.md: a read does not complete while a backup is being restored",
     ),
     Mutant(
         "read-answered-with-a-snapshot-right-behind-it",
         "core/threads/fsm_runner.py",
         "        if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:\n",
         "        if self.is_on_trial:\n",
-        "docs/reads.md: a leader's snapshot may be a backup that is never committed",
+        "docs/how-to/read-consistently.md: a leader's snapshot may be a backup that is never committed",
     ),
     Mutant(
         "read-at-the-own-commit-index",
