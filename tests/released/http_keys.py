@@ -49,7 +49,7 @@ def collect(folder: Path, is_complete: Callable[[Keys], bool]) -> Keys:
         session = populate(leader)
         query_store(leader, session, found)
         query_cluster(leader, found)
-        query_streams(leader, session, folder / "backup", found)
+        query_streams(leader, session, found)
         servers.popitem()[1].stop()
         deadline = time.monotonic() + TIMEOUT
         while not is_complete(found) and time.monotonic() < deadline:
@@ -86,17 +86,15 @@ def query_store(leader: Server, session: int, found: Keys) -> None:
         found[f"{method} {path}"] |= set(key_paths(json.loads(request(leader, method, path))))
     conflict = request(leader, "PUT", "/v1/keys/text", b"", {"If-None-Match": "*"})
     found["PUT /v1/keys/text, conflict"] |= set(key_paths(json.loads(conflict)))
-    invalid = request(leader, "POST", f"/v1/sessions/{session}", msgpack.packb([1, 3, 0, [b"invalid"], 0.0]))
+    invalid = request(leader, "POST", f"/v1/sessions/{session}", msgpack.packb([1, 3, 3, [b"invalid"]]))
     found["POST /v1/sessions/{}, invalid command"] |= set(key_paths(json.loads(invalid)))
 
 
-def query_streams(leader: Server, session: int, backup: Path, found: Keys) -> None:
-    """Collect the first event of each stream, and those that follow a restore and the end of a session."""
-    with closing(events(leader, "/v1/watch")) as watch:
-        found["GET /v1/watch"] |= set(key_paths(json.loads(next(watch))))
-        leader.raft.backup(backup).result(TIMEOUT)
-        leader.raft.restore(backup).result(TIMEOUT)
-        found["GET /v1/watch, after a restore"] |= set(key_paths(json.loads(next(watch))))
+def query_streams(leader: Server, session: int, found: Keys) -> None:
+    """Collect the first event of each stream, and the one that reports the end of a session."""
+    for path in ("/v1/watch", "/v1/watch?after=999999"):
+        with closing(events(leader, path)) as watch:
+            found[f"GET {path}"] |= set(key_paths(json.loads(next(watch))))
     with closing(events(leader, f"/v1/sessions/{session}/news")) as news:
         found["GET /v1/sessions/{}/news"] |= set(key_paths(json.loads(next(news))))
         request(leader, "DELETE", f"/v1/sessions/{session}")
