@@ -100,6 +100,21 @@ class ConfigurationStore(FSM):
         """Take note of the configuration committed at ``index``.  On the FSM thread."""
 
 
+class BackupRewriter(FSM):
+    """An FSM that adjusts a backup before the cluster adopts it.  Internal; ``Sessions`` implements it."""
+
+    @abstractmethod
+    def restore_backup(self, source: BinaryIO, index: int) -> bool:
+        """Replace the state as ``restore`` does, then adjust it; return whether it differs from the backup.
+
+        Called only on the leader that runs ``Raft.restore``, on the FSM thread.  If it returns True, every
+        server receives a new snapshot of the adjusted state in place of the backup.
+
+        Args:
+            index: the log index that the restored state will have.
+        """
+
+
 def refuse_coroutines(fsm: FSM) -> None:
     """Raise ConfigError if a method of ``fsm`` is one that a call does not run.
 

@@ -124,6 +124,8 @@ class Keeper:
 
     def hear(self, session: int) -> None:
         """Its client has sent something.  Call it before you do what that asks for."""
+        if not self._sessions.is_open(session, answered_below=1):
+            return  # it has no client to keep it alive: a command owns it, or a restore closed it
         with self._lock:
             client = self._clients.get(session)
             if client is not None:
@@ -214,7 +216,8 @@ class Keeper:
             for id in [id for id in self._clients if id not in there]:
                 del self._clients[id]
             for id, ttl in there.items():
-                if id not in self._clients:
+                # A restore can replace a session by another one with the same id.
+                if id not in self._clients or self._clients[id].ttl != ttl:
                     client = self._clients[id] = _Client(ttl, now)
                     heappush(self._queue, (client.until, id))
 

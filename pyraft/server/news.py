@@ -35,15 +35,17 @@ async def serve_news(
         await gateway.refresh(0.0, request.timeout)  # it may be new, and we behind
         if not sessions.is_open(session, ttl=ttl):
             raise SessionEndedError(session)
-    await watches.stream(receive, send, lambda send: _follow(store, sessions, watches, session, send))
+    await watches.stream(receive, send, lambda send: _follow(store, sessions, watches, session, ttl, send))
 
 
-async def _follow(store: Store, sessions: Sessions, watches: Watches, session: int, send: Send) -> None:
+async def _follow(
+    store: Store, sessions: Sessions, watches: Watches, session: int, ttl: float, send: Send
+) -> None:
     told: set[int] | None = None  # tickets
     while not watches.is_over:
         news = watches.news
         loans = store.loans(session)
-        if not sessions.is_open(session):
+        if not sessions.is_open(session, ttl=ttl):
             await send(_event({"ended": True}))
             return
         fresh = loans if told is None else [loan for loan in loans if loan.ticket not in told]

@@ -137,7 +137,8 @@ class SessionOrders:
         def answer(is_alive: bool) -> None:
             done(Outcome(ANSWERED, pack_answer([self._index(), []])) if is_alive else _over(session))
 
-        self._look(session, request.answered_below, request.session_ttl, done, answer)
+        # At least 1, so that a session without a client is reported as ended even for an empty keepalive.
+        self._look(session, max(request.answered_below, 1), request.session_ttl, done, answer)
 
     def _is_its_own(self, session: int, ttl: float) -> bool:
         """Whether the session is here, and that of a client who opened it with ``ttl``; True for who does not say."""

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from math import inf, nextafter
 from typing import Any, BinaryIO, NamedTuple
 
 from ..configuration import Configuration
 from ..errors import ConfigError, StateFullError
-from ..fsm import FSM, BatchingFSM, ConfigurationStore, FSMSnapshot, refuse_coroutines
+from ..fsm import FSM, BackupRewriter, BatchingFSM, ConfigurationStore, FSMSnapshot, refuse_coroutines
 from ..log import Log
 from .answers import pack_answer, pack_refusal, refusal
 from .extensions import MARK, Do, End, Extension, Open, SetLimit, read_extension
+from .lock_delay import delay_grants
 from .session_snapshot import as_stored, read
 from .session_table import CLIENT, MOST_ANSWER_BYTES, SILENCE, Kept, Session, SessionTable
+from .store import Store
 
 FORMAT = 1
 """Of entries.  Once the log says a higher one, servers that do not know it stop instead of differing."""
@@ -31,7 +34,7 @@ class _Admitted(NamedTuple):
     kept: Kept | None
 
 
-class Sessions(ConfigurationStore):
+class Sessions(ConfigurationStore, BackupRewriter):
     """A state machine whose clients have sessions.
 
     Entries whose ``extensions`` are made by ``pyraft.store.extensions`` are answered in bytes, for
@@ -128,6 +131,32 @@ class Sessions(ConfigurationStore):
         self.fsm.restore(rest)
         table.succeed(self._table)
         self._table = table
+
+    def restore_backup(self, source: BinaryIO, index: int) -> bool:
+        """Restore a backup and close its client sessions; return whether the state differs from the backup.
+
+        The clients of those sessions have moved on since the backup was taken, so their next requests would
+        refer to grants and responses that the restored state never had.  In a ``Store``, locks and queue items
+        that an earlier holder may still rely on remain held until that holder's ttl has passed.
+        """
+        store = self.fsm if isinstance(self.fsm, Store) else None
+        replaced_ttls = self.open
+        replaced = [] if store is None else store._capture_shelves()
+        self.restore(source)
+        table = self._table
+        clients = {id: session.ttl for id, session in table.open.items() if session.next}
+        for id, ttl in clients.items():
+            # The session is not removed, because its client may rely on it for one more ttl.  It accepts no
+            # commands and expires through the log.  Clients identify their session by its exact ttl, so the
+            # changed ttl makes leaders of every version reject their keepalives.
+            table.remove(id)
+            table.add(id, Session(nextafter(ttl, inf), 0))
+        if store is None:
+            return bool(clients)
+        restored = store._capture_shelves()
+        shelves = delay_grants(restored, table, replaced, replaced_ttls, index)
+        store._replace_shelves(shelves)
+        return bool(clients) or shelves != restored
 
     def is_fatal(self, error: Exception) -> bool:
         """As the inner state machine says."""

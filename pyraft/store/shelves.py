@@ -7,6 +7,7 @@ have it, and they come back; a queue's items are gone when they are done.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 from itertools import islice
 from typing import Any, NamedTuple
@@ -81,6 +82,31 @@ class Captured(NamedTuple):
     free: list[Item]
     line: list[tuple[int, Asker]]
     lent: list[tuple[int, _Lent]]
+
+    def sessions(self) -> Iterator[int]:
+        """Yield the session of every holder and every waiter."""
+        yield from (one.asker.session for _, one in self.lent)
+        yield from (asker.session for _, asker in self.line)
+
+    def with_grants_of(self, other: Captured) -> Captured:
+        """Return this queue with those of its free items granted that ``other`` has granted."""
+        grants = {(one.item.place, one.item.content): one for _, one in other.lent}
+        free, lent = [], [*self.lent]
+        for item in self.free:
+            grant = grants.get((item.place, item.content))
+            if grant is None:
+                free.append(item)
+            else:
+                lent.append((0, grant))
+        return self._replace(free=free, lent=lent)
+
+    def held_by(self, session: int) -> Captured:
+        """Return this state without waiters, and with every grant moved to ``session``."""
+        # Negative tickets cannot collide with later ones, which are log indexes.
+        lent = [
+            (-1 - one.item.place, one._replace(asker=Asker(session, one.asker.note))) for _, one in self.lent
+        ]
+        return self._replace(line=[], lent=lent)
 
 
 class Shelf:

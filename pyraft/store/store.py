@@ -19,7 +19,7 @@ from .commands import LARGEST_NUMBER, decode
 from .extensions import session_of
 from .recent import OVERHEAD, Recent
 from .session_table import MOST_ANSWER_BYTES
-from .shelves import MOST_TICKETS, Asker, Holder, Lending, Loan, Shelves
+from .shelves import MOST_TICKETS, Asker, Captured, Holder, Lending, Loan, Shelves, stored
 from .table import Read, Table
 from .values import Changes, Entry, Page, Sizes
 
@@ -111,6 +111,19 @@ class Store(BatchingFSM):
             self._table, self._shelves = table, shelves
             self._recent = Recent(self._recent_bytes, start=self._index)
         self._tell_watchers()
+
+    def _capture_shelves(self) -> list[Captured]:
+        """Return a copy of all locks and queues, for ``Sessions.restore_backup``."""
+        with self._lock:
+            return self._shelves.captured()
+
+    def _replace_shelves(self, captured: list[Captured]) -> None:
+        """Replace all locks and queues, for ``Sessions.restore_backup``."""
+        shelves = Shelves()
+        for shelf in captured:
+            shelves.restore_shelf(stored(shelf))
+        with self._lock:
+            self._shelves = shelves
 
     # ── reading ──
 

@@ -7,11 +7,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 from ...errors import EnqueueTimeoutError, RaftError, RaftShutdownError, SnapshotFailedError
+from ...fsm import FSMSnapshot
 from ...futures import RaftFuture
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..parts import Parts
 from ..shared.events import LeaderQuestion, RestoreAsked, RestorePlace, RestoreRead, RestoreWritten
-from .snapshot_writing import cancel, copy_all
+from .snapshot_writing import cancel, copy_all, persist
 from .trials import Draft, Trial
 
 if TYPE_CHECKING:
@@ -131,11 +132,18 @@ class OutsideSnapshots:
         self._ask_main(lambda answer: RestoreRead(answer, event.future))
         trial = Trial(self._node.runtime, meta, draft, self._answer)
         self._node.fsm.try_out(trial)
+        sink: SnapshotSink = draft
         try:
             self._wait()
-            self._ask_main(lambda answer: RestoreWritten(answer, meta, draft, event.future))
+            if trial.rewritten is not None:
+                cancel(draft)
+                sink, size = self._write_rewritten(place, trial.rewritten)
+                meta = replace(meta, id=sink.id, size=size)
+            self._ask_main(lambda answer: RestoreWritten(answer, meta, sink, event.future))
             trial.keep()
         except RaftError as error:
+            if sink is not draft:  # the caller cancels the draft
+                cancel(sink)
             if self._is_ending():
                 raise
             stands_at = replace(place, index=self._node.fsm.applied_index)
@@ -150,6 +158,28 @@ class OutsideSnapshots:
             raise
         finally:
             trial.end()
+
+    def _write_rewritten(self, place: RestorePlace, state: FSMSnapshot | bytes) -> tuple[SnapshotSink, int]:
+        """Write the state that replaces the backup; return the flushed, still open sink and its size.
+
+        Raises:
+            RaftError: the state could not be written.  Only this error type makes the FSM roll back.
+        """
+        sink = None
+        try:
+            sink = self._begin(place)
+            size = persist(state, sink)
+            sink.lineage = place.lineage
+            sink.flush()
+        except BaseException as error:  # includes SystemExit, because persist() runs user code
+            if sink is not None:
+                cancel(sink)
+            if isinstance(error, RaftError | KeyboardInterrupt):
+                raise
+            raise SnapshotFailedError(
+                f"failed to write the restored state: {error!r}. Nothing has changed"
+            ) from error
+        return sink, size
 
     def _check_wanted(self, restored: RaftFuture[None]) -> None:
         """Raise RaftError if a snapshot from outside need not be read to its end."""

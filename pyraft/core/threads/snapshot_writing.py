@@ -137,13 +137,15 @@ def copy_all(source: BinaryIO, sink: SnapshotSink, size: int, check: Callable[[]
     return copied
 
 
-def persist(state: FSMSnapshot | bytes, sink: SnapshotSink) -> None:
-    """Write ``state`` to ``sink``, which the caller closes or cancels.
+def persist(state: FSMSnapshot | bytes, sink: SnapshotSink) -> int:
+    """Write ``state`` to ``sink``, which the caller closes or cancels; return the number of bytes.
 
     Raises:
         SnapshotFailedError: the FSM wrote nothing; or whatever it raises.
     """
-    _persist(state, _Counting(sink))
+    counting = _Counting(sink)
+    _persist(state, counting)
+    return counting.size
 
 
 def _persist(state: FSMSnapshot | bytes, sink: _Counting) -> None:

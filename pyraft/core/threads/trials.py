@@ -13,7 +13,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, BinaryIO, cast
 
 from ...errors import FSMFailedError, RaftError, SnapshotFailedError
-from ...fsm import FSM, FSMSnapshot
+from ...fsm import FSM, BackupRewriter, FSMSnapshot
 from ...snapshots.base import SnapshotMeta, SnapshotSink
 from ..runtime.threads import Runtime
 from .snapshot_writing import persist, release_state
@@ -36,6 +36,7 @@ class Trial:
     Attributes:
         meta: where it will stand if it is kept.
         verdict: what becomes of it; ENDED means that the server stops.
+        rewritten: the state to store in place of the backup, if the FSM adjusted it.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class Trial:
         self.meta = meta
         self.answer = answer
         self.verdict = Verdict.ENDED
+        self.rewritten: FSMSnapshot | bytes | None = None
         self._draft = draft
         self._before: FSMSnapshot | bytes | None = None
         self._why_no_way_back = ""
@@ -75,7 +77,12 @@ class Trial:
             self._why_no_way_back = f"FSM.snapshot failed with {raised!r}"
         try:
             with self._draft.read_back() as source:
-                fsm.restore(source)
+                if not isinstance(fsm, BackupRewriter):
+                    fsm.restore(source)
+                elif fsm.restore_backup(source, self.meta.index):
+                    self.rewritten = fsm.snapshot()
+                    if not isinstance(self.rewritten, FSMSnapshot | bytes):
+                        raise TypeError(f"FSM.snapshot returned {type(self.rewritten).__name__}")
         except BaseException as raised:  # SystemExit, too: the thread is not the FSM's to end
             error = SnapshotFailedError(
                 f"the state machine cannot read this backup: FSM.restore failed with {raised!r}. Nothing has changed, "
@@ -137,8 +144,9 @@ class Trial:
     def end(self) -> None:
         """Free what was captured.  Whatever became of it, there is a verdict now."""
         self._has_verdict.set()
-        if self._before is not None:
-            release_state(self._before)
+        for state in (self._before, self.rewritten):
+            if state is not None:
+                release_state(state)
 
 
 class Draft(SnapshotSink):
