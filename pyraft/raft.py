@@ -152,6 +152,7 @@ class Raft:
         tls: Tls | None = None,
         snapshot_store: SnapshotStore | None = None,
         retain: int | None = None,
+        joining: bool = False,
     ) -> Raft:
         """A server that keeps everything below the directory ``path``.  ``with`` or ``start()`` starts it.
 
@@ -178,6 +179,9 @@ class Raft:
                 must keep what it is given for as long as the directory exists: the entries that a
                 snapshot covers leave the log, and a start without it is refused.
             retain: how many snapshots to keep below ``path``; None = 2.
+            joining: the server is waiting to be added to a cluster in which it may have been a voter
+                before it lost its disk.  While its log is empty, it rejects every candidate except the
+                only other voter of a two-voter cluster.
 
         Raises:
             ConfigError: an argument is invalid, or the directory belongs to another server id.
@@ -209,6 +213,7 @@ class Raft:
                 parts.transport.close()
             raise
         raft._node.first_members = parts.first_members
+        raft._node.is_joining = joining
         return raft
 
     # -- life --------------------------------------------------------------------------------

@@ -61,6 +61,7 @@ LAYERS = {
         "core.leases",
         "core.parts",
         "core.promising",
+        "core.vote_guard",
         "core.restoring",
         "core.rpc_handlers",
         "core.threads.*",

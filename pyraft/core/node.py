@@ -24,7 +24,14 @@ from ..errors import (
 from ..fsm import FSM
 from ..futures import ShutdownFuture
 from ..logstore.base import LogStore, StableStore
-from ..messages import AppendEntriesRequest, AskRequest, InstallSnapshotRequest, InstallSnapshotResponse
+from ..messages import (
+    AppendEntriesRequest,
+    AskRequest,
+    InstallSnapshotRequest,
+    InstallSnapshotResponse,
+    RequestPreVoteRequest,
+    RequestVoteRequest,
+)
 from ..recovery import refuse_used
 from ..snapshots.base import SnapshotStore
 from ..transport.base import IncomingRpc, SnapshotSource, Transport
@@ -38,6 +45,7 @@ from .roles.follower import Follower
 from .roles.leader import Leader
 from .rpc_handlers import answer_heartbeat, grow_up, object_to
 from .rules.contradictions import contradictions
+from .rules.election import must_screen_candidates
 from .rules.senders import with_sender
 from .runtime.threads import Inbox, NotifyChannel, Runtime, Task
 from .runtime.waiting import Waiters
@@ -63,8 +71,10 @@ from .threads.questions import Questions
 from .threads.reads import Reader
 from .threads.snapshot_watch import SnapshotWatch
 from .threads.snapshotter import Snapshotter
+from .vote_guard import screen_candidate
 
 _WITH_FUTURE = BootstrapRequested | CampaignRequested | LeaderRequest
+_VOTE_REQUESTS = (RequestVoteRequest, RequestPreVoteRequest)
 
 
 class Node:
@@ -95,6 +105,7 @@ class Node:
         """
         self.snapshot_store = snapshot_store
         self.first_members: Configuration | None = None  # that it was started with, whether they count or not
+        self.is_joining = False  # set before start(); see must_screen_candidates()
         self._runtime = runtime
         self._on_stopped = on_stopped
         self._arrival = arrival
@@ -199,6 +210,14 @@ class Node:
 
     def receive(self, rpc: IncomingRpc) -> None:
         """Take a request of another server.  On the transport's threads; never blocks."""
+        if isinstance(rpc.request, _VOTE_REQUESTS) and must_screen_candidates(
+            self.is_joining, self.context.state.log.last
+        ):
+            self._runtime.spawn("pyraft-arriving", partial(screen_candidate, self.context, rpc, self._admit))
+        else:
+            self._admit(rpc)
+
+    def _admit(self, rpc: IncomingRpc) -> None:
         context, request = self.context, rpc.request
         if request.header.id == request.header.addr:
             rpc.request = request = with_sender(request, context.state.configuration)

@@ -118,12 +118,9 @@ class Server:
         try:
             self._renewal = Renewal(self._runtime, rights, tls, self._review_trust)
             way: dict[str, Any] = {"address": address, "advertise": advertise, "tls": tls}
-            if join is not None:
-                from .arriving import open_arriving  # here: Raft.open loads gRPC late, too
-
-                self.raft = open_arriving(path, id, self.fsm, bootstrap, config, **way)
-            else:
-                self.raft = Raft.open(path, id=id, fsm=self.fsm, bootstrap=bootstrap, config=config, **way)
+            self.raft = Raft.open(
+                path, id=id, fsm=self.fsm, bootstrap=bootstrap, config=config, joining=join is not None, **way
+            )
         except BaseException:
             self._socket.close()
             raise

@@ -434,13 +434,17 @@ class SimCluster:
                 context = server.raft._node.context
                 context.runtime.limits = context.state.log.limits = limits
 
-    def wipe(self, server: SimServer | str) -> None:
-        """Replace a server's disk by an empty one; it crashes.  Its starts ask the others first, until it has."""
+    def wipe(self, server: SimServer | str, *, joining: bool = False) -> None:
+        """Replace a server's disk by an empty one; it crashes.  Its starts ask the others first, until it has.
+
+        Args:
+            joining: start it like ``Raft.open(joining=True)`` instead, without a member list.
+        """
         server = self._server(server)
         self.crash(server, power_loss=True)
         self.scheduler.note("wipe", server.id)
         server.disk.wipe()
-        server.asks_first = True
+        server.asks_first, server.is_joining = not joining, joining
 
     def client(
         self,

@@ -7,6 +7,7 @@ text that must occur exactly once in its file.
 
 from __future__ import annotations
 
+from tests.planted.quorum import JOINING_VOTE_GUARD, QUORUM_PROTECTION
 from tests.planted.sessions import SUITES_OF_SESSIONS
 from tests.planted.suite import Suite
 
@@ -1631,5 +1632,7 @@ SUITES = (
     USED_STATE_MACHINES,
     MIXED_SNAPSHOTS,
     KEEPER,
+    QUORUM_PROTECTION,
+    JOINING_VOTE_GUARD,
     *SUITES_OF_SESSIONS,
 )

@@ -80,9 +80,11 @@ def test_a_new_leader_does_not_assume_that_its_dead_predecessor_is_reachable(cal
 
 @both_calls
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_a_change_right_after_an_election_takes_only_a_few_round_trips(call, size):
+@pytest.mark.parametrize("since_election", [0.0, 2.0])
+def test_a_change_in_a_healthy_cluster_takes_only_a_few_round_trips(call, size, since_election):
     with SimCluster(size, 4) as cluster:
         leader, followers = roles(cluster)
+        cluster.run(since_election)
         getattr(leader.raft, call)(followers[0].id).result(cluster.config.heartbeat_timeout / 20)
 
 

@@ -121,6 +121,25 @@ def is_member(configuration: Configuration, sender: str, address: str) -> bool:
     return not members or not sender or any([sender == one.id or address == one.address for one in members])
 
 
+def must_screen_candidates(is_joining: bool, last: LogPosition) -> bool:
+    """Return whether this server may consider only a candidate that passes ``is_only_other_voter``.
+
+    A server that joins with an empty log may be a voter that lost its disk.  Every log is at least as up
+    to date as an empty one (§5.4.1), so it would also vote for a candidate that lacks a write which was
+    committed with this server's acknowledgement.  Once it has entries, ``Newborn`` restricts its vote.
+    """
+    return is_joining and last.index == 0
+
+
+def is_only_other_voter(configuration: Configuration, candidate: str, own_id: str) -> bool:
+    """Return whether the candidate and this server are the only voters in the candidate's ``configuration``.
+
+    Such a candidate has every committed entry, unless it has been partitioned since before a third voter
+    was added.  Without this exception a cluster of two could never recover from a lost disk.
+    """
+    return {voter.id for voter in configuration.voters} == {candidate, own_id}
+
+
 def decide_vote(
     ballot: Ballot,
     last: LogPosition,

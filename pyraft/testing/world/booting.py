@@ -52,6 +52,7 @@ def boot(cluster: SimCluster, server: SimServer, group: Group) -> None:
         arrives = server.asks_first and is_empty(store, store, snapshots)
         arrival = (server.asks or cluster.configuration) if arrives else None
         raft._set_up(config, fsm, store, store, snapshots, transport, runtime, arrival)
+        raft._node.is_joining = server.is_joining
     except RaftError as error:
         server.boot_error = error
         return

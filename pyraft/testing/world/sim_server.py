@@ -41,6 +41,7 @@ class SimServer:
         self.frozen_clock = 0.0  # what it showed then
         self.asks_first = False  # its disk was wiped: a start asks the others until it knows its past
         self.asks: Configuration | None = None  # whom, if not the members that the cluster began with
+        self.is_joining = False  # as Raft.open(joining=True)
         self.fsm_delay = 0.0
         self.fsm_error: BaseException | None = None
         self.callers: dict[SimSignal, None] = {}  # clients that wait for an answer of this incarnation

@@ -1,0 +1,114 @@
+"""A voter loses its disk and restarts as a joining server, which has no member list to ask about its past."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft.config import Config
+from pyraft.errors import TransportError
+from pyraft.messages import StandingRequest
+from pyraft.testing import SimCluster
+from pyraft.testing.sim_kv import encode_command
+
+both_kinds_of_vote = pytest.mark.parametrize("pre_vote", [True, False])
+
+
+def start(size, pre_vote):
+    config = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1, pre_vote=pre_vote)
+    return SimCluster(size, 1, config=config)
+
+
+def put(cluster, value):
+    cluster.apply(encode_command("k", ("put", value)))
+
+
+def get(cluster):
+    return cluster.apply(encode_command("k", ("get",)))
+
+
+def rejoin_with_empty_disk(cluster, server):
+    cluster.wipe(server, joining=True)
+    cluster.restart(server)
+
+
+def problems(server):
+    return " ".join(server.raft.status().problems)
+
+
+def lose_one_of_two_copies(cluster):
+    """Commit a write on two of three servers, stop one, and wipe the other.  Return the stopped and the stale one."""
+    put(cluster, "old")
+    leader = cluster.leader()
+    wiped, stale = (server for server in cluster.servers.values() if server is not leader)
+    cluster.run(0.5)
+    cluster.crash(stale)
+    put(cluster, "acknowledged")
+    cluster.crash(leader)
+    rejoin_with_empty_disk(cluster, wiped)
+    cluster.restart(stale)
+    return leader, stale
+
+
+@both_kinds_of_vote
+def test_it_does_not_elect_a_candidate_that_lacks_an_acknowledged_write(pre_vote):
+    with start(3, pre_vote) as cluster:
+        stopped, stale = lose_one_of_two_copies(cluster)
+        term = stale.raft.term
+
+        cluster.run(5)
+
+        assert cluster.current_leader() is None
+        assert "votes for nobody" in problems(stale)
+        assert (stale.raft.term == term) == pre_vote
+        cluster.restart(stopped)
+        assert get(cluster) == "acknowledged"
+        cluster.check()
+
+
+def test_it_does_not_vote_if_the_candidate_does_not_report_its_voters(monkeypatch):
+    with start(3, True) as cluster:
+        _, stale = lose_one_of_two_copies(cluster)
+        node = stale.raft._node
+        receive = node.receive
+
+        def fail_standing_requests(rpc):
+            if isinstance(rpc.request, StandingRequest):
+                rpc.respond(TransportError("busy"))
+            else:
+                receive(rpc)
+
+        monkeypatch.setattr(node, "receive", fail_standing_requests)
+
+        cluster.run(5)
+
+        assert cluster.current_leader() is None
+        assert "did not report its voters" in problems(stale)
+
+
+@both_kinds_of_vote
+def test_it_elects_the_only_other_voter(pre_vote):
+    with start(2, pre_vote) as cluster:
+        put(cluster, "acknowledged")
+        survivor = cluster.leader()
+        wiped = next(server for server in cluster.servers.values() if server is not survivor)
+        cluster.crash(wiped)
+        cluster.run_until(lambda: cluster.current_leader() is None)
+
+        rejoin_with_empty_disk(cluster, wiped)
+
+        assert get(cluster) == "acknowledged"
+        assert cluster.leader() is survivor
+
+
+def test_it_votes_like_any_other_server_once_it_has_the_log():
+    with start(3, True) as cluster:
+        put(cluster, "acknowledged")
+        leader = cluster.leader()
+        wiped = next(server for server in cluster.servers.values() if server is not leader)
+        rejoin_with_empty_disk(cluster, wiped)
+        cluster.run_until(lambda: wiped.raft.commit_index == leader.raft.commit_index)
+        cluster.block(leader, wiped)  # it misses the next write, so it can vote but cannot win
+        put(cluster, "later")
+        cluster.crash(leader)
+
+        assert get(cluster) == "later"
