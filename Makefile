@@ -19,7 +19,7 @@ VENV_PY_ABS := $(if $(filter /%,$(VENV)),$(VENV_PY),$(CURDIR)/$(VENV_PY))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-tcp check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop format proto bench bench-peers bench-all bench-compare env clean
+.PHONY: help demo test test-tcp check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop format proto docs bench bench-peers bench-all bench-compare env clean
 .SUFFIXES:
 
 help:
@@ -44,6 +44,7 @@ help:
 	@echo 'make wheel-fast-check   does a compiled core do what the source does?  Fast tests and a few seeds'
 	@echo 'make format       format the code, and fix what lint can fix'
 	@echo 'make proto        generate the protobuf code again'
+	@echo 'make docs         regenerate docs/reference/ and build the searchable site in site/'
 	@echo 'make bench        measure this library, 2 minutes     (ARGS goes to the benchmarks)'
 	@echo 'make bench-peers  measure it beside others, up to 40 minutes; wants Go for hashicorp/raft'
 	@echo 'make bench-all    measure everything, hours; goes on where it stopped'
@@ -141,6 +142,12 @@ format: $(STAMP)
 proto: $(STAMP)
 	PYTHON="$(VENV_PY_ABS)" protos/generate.sh
 
+# Browsers do not let a page opened from a file load the search index, hence the HTTP server.
+docs: $(STAMP)
+	PYTHONPATH="$(CURDIR)" $(VENV_PY) tools/generate_reference.py
+	$(VENV_PY) -m mkdocs build --strict $(ARGS)
+	@echo 'To read and search it: $(VENV_PY) -m http.server --bind 127.0.0.1 --directory site'
+
 bench: $(STAMP)
 	$(VENV_PY) -m benchmarks $(ARGS)
 
@@ -159,5 +166,5 @@ bench-compare: $(STAMP)
 	$(VENV_PY) -m benchmarks compare "$(BASE)" $(ARGS)
 
 clean:
-	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name '.venv*' -prune -o -name .git -prune -o -type d -name __pycache__ -prune -exec rm -rf {} +

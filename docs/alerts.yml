@@ -1,4 +1,4 @@
-# For Prometheus: rule_files. One job is one cluster.
+# Prometheus alerting rules: add this file to rule_files. They assume one scrape job per cluster.
 groups:
   - name: pyraft
     rules:
@@ -7,28 +7,28 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.job }} takes no commands: a majority is missing. See pyraft status."
+          summary: "{{ $labels.job }} has no leader and cannot accept writes. It has probably lost quorum; run pyraft status."
       - alert: PyraftIsGone
         expr: absent(pyraft_is_leader)
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "No member answers Prometheus."
+          summary: "Prometheus cannot scrape any pyraft member."
       - alert: PyraftIsSlow
         expr: histogram_quantile(0.99, sum by (job, le) (rate(pyraft_commit_seconds_bucket[5m]))) > 1
         for: 10m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.job }} needs more than a second for one command in a hundred: look at disks and network."
+          summary: "{{ $labels.job }} has a p99 commit latency above 1 s. Check the disks and the network."
       - alert: PyraftStandsStill
         expr: pyraft_unapplied_entries > 10000
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.server }} does not keep up with what is committed: is its state machine stuck?"
+          summary: "{{ $labels.server }} has more than 10,000 committed entries waiting to be applied. Check whether its state machine is stuck."
       - alert: PyraftHasAProblem
         expr: max by (job, server) (pyraft_problems) > 0
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.server }} says what is wrong in its log: a missing member, a disk that fills up, a certificate."
+          summary: "{{ $labels.server }} reports a problem, such as an unreachable member, low disk space or an expiring certificate. See its log."

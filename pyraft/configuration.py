@@ -61,11 +61,13 @@ class Configuration:
         return None
 
     def is_voter(self, server_id: str) -> bool:
+        """Return whether the server with this ID is a voter."""
         server = self.find(server_id)
         return server is not None and server.suffrage is _VOTER
 
     @property
     def voters(self) -> tuple[Server, ...]:
+        """The servers that count toward the quorum."""
         return tuple([s for s in self.servers if s.suffrage is _VOTER])
 
     @classmethod

@@ -85,9 +85,11 @@ class RaftFuture(Future[T]):
         return self._exception
 
     def done(self) -> bool:
+        """Return whether the future has a result or an exception."""
         return self._is_done
 
     def running(self) -> bool:
+        """Return True until the future is done."""
         return not self._is_done
 
     def cancel(self) -> bool:
@@ -95,6 +97,7 @@ class RaftFuture(Future[T]):
         return False
 
     def cancelled(self) -> bool:
+        """Return False, because the operation cannot be cancelled."""
         return False
 
     def add_done_callback(self, fn: Callable[[Future[T]], Any]) -> None:
@@ -156,14 +159,17 @@ class RaftFuture(Future[T]):
         _call_all(self._queue("_callbacks"), self)
 
     def set_result(self, result: T) -> None:
+        """Resolve the future, or raise InvalidStateError if it is already done."""
         if not self._finish(result, None):
             raise InvalidStateError("the future is done already")
 
     def set_exception(self, exception: BaseException | None) -> None:
+        """Fail the future, or raise InvalidStateError if it is already done."""
         if not self._finish(None, exception):
             raise InvalidStateError("the future is done already")
 
     def set_running_or_notify_cancel(self) -> bool:
+        """Return True, because the future is running from the moment it is created."""
         return True
 
     def _finish(self, value: Any, error: BaseException | None, run_callbacks: bool = True) -> bool:

@@ -89,6 +89,7 @@ class Log:
 
     @property
     def appended_at(self) -> int:
+        """The leader's wall clock time at append, in nanoseconds since the Unix epoch, or 0 if unknown."""
         found = self._appended_at
         if isinstance(found, int):
             return found

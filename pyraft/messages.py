@@ -88,6 +88,8 @@ class AppendEntriesResponse:
 
 @dataclass(frozen=True, slots=True)
 class RequestVoteRequest:
+    """A candidate's request for a vote (§5.2)."""
+
     header: RpcHeader
     term: int
     last_log_index: int
@@ -99,6 +101,8 @@ class RequestVoteRequest:
 
 @dataclass(frozen=True, slots=True)
 class RequestVoteResponse:
+    """A server's response to a vote request."""
+
     header: RpcHeader
     term: int
     granted: bool = False
@@ -117,6 +121,8 @@ class RequestPreVoteRequest:
 
 @dataclass(frozen=True, slots=True)
 class RequestPreVoteResponse:
+    """A server's response to a pre-vote request. Granting it does not commit the server to vote."""
+
     header: RpcHeader
     term: int
     granted: bool = False
@@ -132,6 +138,8 @@ class TimeoutNowRequest:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNowResponse:
+    """The acknowledgement of a request to start an election immediately."""
+
     header: RpcHeader
 
 

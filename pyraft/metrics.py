@@ -277,8 +277,11 @@ PREFIX = "pyraft_"
 class Measured(Protocol):
     """A ``Raft``."""
 
-    def status(self) -> Any: ...
-    def metrics(self) -> dict[str, int | float]: ...
+    def status(self) -> Any:
+        """Return the server's status, as ``Raft.status`` does."""
+
+    def metrics(self) -> dict[str, int | float]:
+        """Return the current value of each metric, as ``Raft.metrics`` does."""
 
 
 def collector(raft: Measured, *more: Measured) -> Collector:

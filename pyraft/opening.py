@@ -118,7 +118,7 @@ def _check_transport(transport: Transport | None, tls: Tls | None) -> None:
 
     if not isinstance(tls, Tls):
         raise ConfigError(
-            f"tls={tls!r} is not a pyraft.transport.Tls: see docs/remote-control.md for how to make one"
+            f"tls={tls!r} is not a pyraft.transport.Tls: see docs/operations/security.md for how to make one"
         )
     if transport is not None:
         raise ConfigError(

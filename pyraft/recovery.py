@@ -320,7 +320,7 @@ def _read_json(path: str | os.PathLike[str]) -> Any:
     except (OSError, ValueError) as error:
         raise ConfigError(
             f"{path} cannot be read as JSON: {error}. Nothing has changed; check the path, and write a list as "
-            f"docs/recovery.md shows it"
+            f"docs/operations/recover-from-quorum-loss.md shows it"
         ) from error
 
 

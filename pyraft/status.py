@@ -138,4 +138,4 @@ class Status:
     problems: tuple[str, ...] = ()
     """What is wrong, in plain words: who is missing, since when and why.  Empty if all is well."""
     core: str = "source"
-    """What runs here: ``source``, or ``compiled`` to machine code (docs/performance.md)."""
+    """What runs here: ``source``, or ``compiled`` to machine code (docs/reference/performance.md)."""

@@ -58,9 +58,11 @@ class KvModel:
     """What one key does: the state is its text, or None."""
 
     def initial(self) -> Hashable:
+        """Return the state before any operation."""
         return None
 
     def step(self, state: Any, input: Any) -> tuple[Any, Any]:
+        """Apply one operation to ``state``, as ``Model.step`` specifies."""
         match input:
             case ("put", value):
                 return value, state

@@ -20,18 +20,21 @@ from tests.test_docs import blocks_of
 
 PROJECT = Path(__file__).parents[2]
 PAGES = {
-    "bad-nights.md": {
-        "pyraft check data/n3": ["n3"],
-        "pyraft delete colour": [],
-        "pyraft backup left.backup --max-age inf": ["n2"],
-        "pyraft recover data/n1 --yes": ["n1"],
-    },
-    "planned-work.md": {
+    "backup-and-restore.md": {},
+    "change-membership.md": {
         "pyraft members remove n2": ["n1"],
         "pyraft get colour --servers 127.0.0.1:7103": ["n2", "n3"],
     },
+    "recover-from-quorum-loss.md": {
+        "pyraft backup survivor.backup --max-age inf": ["n2", "n3"],
+        "pyraft check data/n1": ["n1"],
+    },
+    "replace-a-disk.md": {"pyraft check data/n3": ["n3"], "pyraft members remove n3": ["n3"]},
+    "upgrade.md": {},
 }
-"""Who is killed before which command."""
+"""For each page of docs/operations/, the servers to stop before a command."""
+CRASHES = ("recover-from-quorum-loss.md", "replace-a-disk.md")
+"""Pages whose servers run as processes, so that they can be killed."""
 
 
 class Night:
@@ -100,11 +103,11 @@ class Day(Night):
 def test_every_command_of_the_page_does_what_it_says(page, tmp_path, monkeypatch, capsys):
     if shutil.which("curl") is None:
         pytest.skip("needs curl")
-    night = (Day if page == "planned-work.md" else Night)(tmp_path, PAGES[page])
+    night = (Night if page in CRASHES else Day)(tmp_path, PAGES[page])
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYRAFT_SERVERS", ",".join(list(night.ports.values())[:6]))
     try:
-        for block in blocks_of((PROJECT / "docs" / page).read_text(encoding="utf-8"), page):
+        for block in blocks_of((PROJECT / "docs" / "operations" / page).read_text(encoding="utf-8"), page):
             if block.language == "sh":
                 night.start(block.code.splitlines())
             elif block.language == "console":

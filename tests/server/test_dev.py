@@ -1,4 +1,4 @@
-"""``pyraft dev`` as people use it: every command of docs/server.md, with the output that stands there."""
+"""``pyraft dev`` as people use it: every command of the HTTP reference, with its output."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.integration.clusters import PATIENCE, eventually
 from tests.ports import free_ports
 from tests.test_docs import blocks_of
 
-PAGE = Path(__file__).parents[2] / "docs" / "server.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "http.md"
 
 
 @contextmanager
@@ -55,7 +55,7 @@ def dev(folder):
 
 
 def environment(clients):
-    project = str(PAGE.parents[1])
+    project = str(PAGE.parents[2])
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     servers = ",".join(f"127.0.0.1:{clients + number}" for number in range(3))
     return {**os.environ, "PATH": path, "PYTHONPATH": project, "PYRAFT_SERVERS": servers}
@@ -63,7 +63,7 @@ def environment(clients):
 
 def commands():
     """Each command of the page's console blocks, and what it prints."""
-    for block in blocks_of(PAGE.read_text(encoding="utf-8"), "server.md"):
+    for block in blocks_of(PAGE.read_text(encoding="utf-8"), PAGE.name):
         if block.language == "console":
             for part in re.split(r"^\$ ", block.code, flags=re.MULTILINE)[1:]:
                 command, _, printed = part.partition("\n")

@@ -46,7 +46,7 @@ def test_every_member_adds_what_it_did(tmp_path):
     assert sorted(by_curl, key=str) == sorted(
         [["PUT /v1/keys/*", None], ["pyraft commit", "PUT /v1/keys/*"], *everywhere], key=str
     )
-    page = (PROJECT / "docs" / "operations.md").read_text(encoding="utf-8")
+    page = (PROJECT / "docs" / "operations" / "monitor.md").read_text(encoding="utf-8")
     assert [name for name, _ in by_client if name.startswith("pyraft") and f"`{name}`" not in page] == []
 
 

@@ -25,7 +25,8 @@ def fsm_failure(call: str | None, log: Log, error: BaseException) -> FSMFailedEr
         f"FSM.{call or 'apply'} failed at entry {log.index} (term {log.term}) with {error!r}, which depends on this "
         f"server: applying the next entry would make its state differ from the others', so it stopped. Mend "
         f"the cause (a full disk, memory, the FSM's code) and start it again; the entry is applied anew. If it "
-        f"stops every server, deploy an FSM that handles the entry and start them again: see docs/operations.md"
+        f"stops every server, deploy an FSM that handles the entry and start them again: "
+        f"see docs/operations/troubleshooting.md"
     )
 
 

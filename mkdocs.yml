@@ -1,0 +1,87 @@
+# `make docs` builds the site. It loads nothing from the network: the theme ships its fonts,
+# and Pygments highlights code at build time.
+site_name: pyraft
+site_description: Replicated state machines on Raft, in Python
+use_directory_urls: false
+theme:
+  name: readthedocs
+  highlightjs: false
+  navigation_depth: 3
+extra_css: [site.css]
+markdown_extensions:
+  - codehilite: {noclasses: true, guess_lang: false}
+  - toc: {permalink: true}
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - index.md
+  - glossary.md
+  - Tutorial:
+      - tutorial/1-replicated-counter.md
+      - tutorial/2-key-value-store.md
+      - tutorial/3-locks-and-queues.md
+      - tutorial/4-testing-with-faults.md
+  - How-to guides:
+      - how-to/write-a-state-machine.md
+      - how-to/read-consistently.md
+      - how-to/handle-leadership.md
+      - how-to/use-the-client.md
+      - how-to/embed-the-server.md
+      - how-to/test-with-the-simulator.md
+      - how-to/write-a-store-or-transport.md
+      - how-to/migrate-from-go.md
+      - how-to/migrate-from-pysyncobj.md
+  - Operations:
+      - operations/deploy.md
+      - operations/security.md
+      - operations/monitor.md
+      - operations/change-membership.md
+      - operations/replace-a-disk.md
+      - operations/upgrade.md
+      - operations/backup-and-restore.md
+      - operations/recover-from-quorum-loss.md
+      - operations/troubleshooting.md
+  - Reference:
+      - reference/guarantees.md
+      - reference/limits.md
+      - reference/cli.md
+      - reference/http.md
+      - reference/settings.md
+      - reference/metrics.md
+      - reference/errors.md
+      - reference/performance.md
+  - Python API:
+      - reference/api/index.md
+      - reference/api/pyraft.md
+      - reference/api/pyraft.client.md
+      - reference/api/pyraft.server.md
+      - reference/api/pyraft.store.md
+      - reference/api/pyraft.store.commands.md
+      - reference/api/pyraft.store.extensions.md
+      - reference/api/pyraft.logstore.md
+      - reference/api/pyraft.snapshots.md
+      - reference/api/pyraft.snapshots.backup_file.md
+      - reference/api/pyraft.transport.md
+      - reference/api/pyraft.transport.base.md
+      - reference/api/pyraft.messages.md
+      - reference/api/pyraft.metrics.md
+      - reference/api/pyraft.runtime.md
+      - reference/api/pyraft.testing.md
+      - reference/api/pyraft.testing.faults.md
+      - reference/api/pyraft.testing.faults.recovering.md
+      - reference/api/pyraft.testing.scenario.md
+      - reference/api/pyraft.testing.sim_kv.md
+  - Design:
+      - design/threads.md
+      - design/replication.md
+      - design/elections-and-empty-disks.md
+      - design/membership.md
+      - design/state-machines.md
+      - design/snapshots-and-restore.md
+      - design/storage.md
+      - design/wire.md
+      - design/simulator.md

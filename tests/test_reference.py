@@ -1,0 +1,65 @@
+"""The generated reference is complete and up to date, and the site builds without the network."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from dataclasses import fields
+from importlib import import_module
+
+import pytest
+
+from pyraft import Config, ReloadableConfig
+from tools.generate_reference import PROJECT, PUBLIC_MODULES, REFERENCE, generate, undocumented
+
+
+def test_generated_pages_are_up_to_date(monkeypatch):
+    monkeypatch.setattr("os.environ", {"PYRAFT_TOKEN": "secret", "PYRAFT_SERVERS": "elsewhere:1"})
+    pages = generate()
+
+    stale = [
+        path.name for path, text in pages.items() if not path.is_file() or path.read_text("utf-8") != text
+    ]
+    left_over = [path.name for path in (REFERENCE / "api").iterdir() if path not in pages]
+
+    assert stale + left_over == [], "run `make docs` and commit the result"
+
+
+def test_every_public_name_has_a_docstring():
+    assert undocumented() == []
+
+
+@pytest.mark.parametrize("name", PUBLIC_MODULES)
+def test_every_exported_name_is_on_its_page(name):
+    page = (REFERENCE / "api" / f"{name}.md").read_text(encoding="utf-8")
+
+    listed = re.findall(r"^\| \[`(\w+)`\]", page, flags=re.MULTILINE)
+
+    module = import_module(name)
+    assert listed and all(hasattr(module, one) for one in listed)
+    assert set(getattr(module, "__all__", ())) <= set(listed)
+
+
+def test_every_setting_is_listed_with_its_default():
+    reloadable = {field.name for field in fields(ReloadableConfig)}
+    page = (REFERENCE / "settings.md").read_text(encoding="utf-8")
+
+    shown = re.findall(r"^## `(\w+)`\n\nDefault: `(.*)`(.*)\n\n[^#<]", page, flags=re.MULTILINE)
+
+    assert [(name, default, "Reloadable" in rest) for name, default, rest in shown] == [
+        (field.name, repr(field.default), field.name in reloadable) for field in fields(Config)
+    ]
+
+
+@pytest.mark.slow
+def test_the_site_builds_strictly_and_loads_nothing_from_the_network(tmp_path):
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
+
+    done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=100)
+
+    assert done.returncode == 0, done.stderr
+    assert "fencing token" in (tmp_path / "search" / "search_index.json").read_text(encoding="utf-8")
+    remote = re.compile(r"""(?:<(?:script|link|img)[^>]+(?:src|href)=|url\(|@import )["']?(?:https?:)?//""")
+    files = [*tmp_path.rglob("*.html"), *tmp_path.rglob("*.css")]
+    assert [path.name for path in files if remote.search(path.read_text(encoding="utf-8"))] == []

@@ -1,0 +1,406 @@
+"""Generate the reference pages under docs/reference/ from the source. `make docs` runs this script.
+
+griffe reads the source without importing it, and nothing here uses argparse's own formatting, so the
+output is the same on every supported version of Python.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import griffe
+
+PROJECT = Path(__file__).resolve().parent.parent
+REFERENCE = PROJECT / "docs" / "reference"
+NOTICE = "<!-- Generated from the source by `make docs`. Do not edit. -->"
+
+PUBLIC_MODULES = [
+    "pyraft",
+    "pyraft.client",
+    "pyraft.server",
+    "pyraft.store",
+    "pyraft.store.commands",
+    "pyraft.store.extensions",
+    "pyraft.logstore",
+    "pyraft.snapshots",
+    "pyraft.snapshots.backup_file",
+    "pyraft.transport",
+    "pyraft.transport.base",
+    "pyraft.messages",
+    "pyraft.metrics",
+    "pyraft.runtime",
+    "pyraft.testing",
+    "pyraft.testing.faults",
+    "pyraft.testing.faults.recovering",
+    "pyraft.testing.scenario",
+    "pyraft.testing.sim_kv",
+]
+MAX_SIGNATURE_WIDTH = 90
+
+# Reading the source
+
+
+@cache
+def package() -> griffe.Module:
+    loader = griffe.GriffeLoader(search_paths=[PROJECT], allow_inspection=False)
+    loaded = loader.load("pyraft")
+    loader.resolve_aliases(implicit=True, external=False)
+    return loaded
+
+
+def module(path: str) -> griffe.Module:
+    return package().modules_collection[path]
+
+
+def locate(name: str) -> Any:
+    """Import the module-level object called `name`, so that this script names no private module."""
+    pending = [package()]
+    for one in pending:
+        pending += [member for member in one.members.values() if not member.is_alias and member.is_module]
+        if name in one.members and not one.members[name].is_alias:
+            return getattr(import_module(one.path), name)
+    raise LookupError(f"no module of pyraft defines {name}")
+
+
+def exports(path: str) -> dict[str, griffe.Object]:
+    """Return the names in a module's `__all__`, or else the public names that it defines."""
+    members = module(path).members
+    names = module(path).exports or [
+        name for name, member in members.items() if not name.startswith("_") and not member.is_alias
+    ]
+    if not names:
+        raise LookupError(f"{path} has no public names: give it an __all__")
+    found = {}
+    for name in map(str, names):
+        member = members[name]
+        if not member.is_alias and member.is_module and name in member.members:
+            member = member.members[name]  # A function that shadows the submodule it comes from.
+        member = member.final_target if member.is_alias else member
+        found[name] = member.members.get(name, member) if member.is_module else member
+    return found
+
+
+def public_members(cls: griffe.Class) -> dict[str, griffe.Object]:
+    """Return the members of a class, including those inherited from bases that have no entry of their own."""
+    found = {}
+    for owner in [cls, *(base for base in cls.mro() if base.path not in homes())]:
+        for name, member in owner.members.items():
+            if not name.startswith("_") and not member.is_alias:
+                found.setdefault(name, member)
+    return found
+
+
+def docstring_of(obj: griffe.Object) -> griffe.Docstring | None:
+    """Return the object's docstring, or that of the member it overrides."""
+    bases = obj.parent.mro() if obj.parent and obj.parent.is_class else []
+    candidates = [obj, *(base.members[obj.name] for base in bases if obj.name in base.members)]
+    return next((one.docstring for one in candidates if one.docstring), None)
+
+
+def alias_target(obj: griffe.Object) -> str | None:
+    """Return `New` for an assignment of the form `Old = New`."""
+    if obj.is_attribute and isinstance(obj.value, griffe.ExprName) and obj.annotation is None:
+        target = obj.parent.members.get(obj.value.name)
+        if target is not None and not target.is_attribute:
+            return obj.value.name
+    return None
+
+
+def is_callable(member: griffe.Object) -> bool:
+    return member.is_function or "property" in member.labels or alias_target(member) is not None
+
+
+@cache
+def homes() -> dict[str, tuple[str, str]]:
+    """Map each public object to the page and the name under which it is described in full."""
+    found = {obj.path: ("errors", name) for name, obj in errors().items()}
+    for path in [*PUBLIC_MODULES[1:], "pyraft"]:
+        for name, obj in exports(path).items():
+            found.setdefault(obj.path, (path, name))
+    return found
+
+
+def errors() -> dict[str, griffe.Object]:
+    return {name: obj for name, obj in exports("pyraft.errors").items() if obj.is_class}
+
+
+def undocumented() -> list[str]:
+    """Return the public names, methods and properties that have no docstring.
+
+    Constants need one only if they are listed in `__all__`.
+    """
+    found = {}
+    for path in PUBLIC_MODULES:
+        for name, obj in exports(path).items():
+            if module(path).exports or not obj.is_attribute:
+                found[f"{path}.{name}"] = obj
+            members = public_members(obj) if obj.is_class else {}
+            found |= {f"{path}.{name}.{key}": one for key, one in members.items() if is_callable(one)}
+    return [name for name, obj in found.items() if not docstring_of(obj) and not alias_target(obj)]
+
+
+# Markdown
+
+
+def prose(text: str) -> str:
+    """Convert docstring text to Markdown, escaping what would be read as HTML or as a heading."""
+    blocks = []
+    for block in re.split(r"\n{2,}", text.strip("\n")):
+        if not block.startswith(("    ", "```")):
+            parts = re.split(
+                r"(`[^`]+`)", block.replace("``", "`").removesuffix("::") + ":" * block.endswith("::")
+            )
+            block = "".join(
+                part if part.startswith("`") else re.sub(r"<(?=\S)", "&lt;", part) for part in parts
+            )
+            block = re.sub(r"^#", r"\\#", block, flags=re.MULTILINE)
+        blocks.append(block)
+    return "\n\n".join(blocks)
+
+
+def inline(text: str) -> str:
+    return prose(" ".join(text.split()))
+
+
+def summary(obj: griffe.Object) -> str:
+    docstring = docstring_of(obj)
+    if docstring is None and alias_target(obj):
+        return f"Alias of `{alias_target(obj)}`."
+    return inline(docstring.value.split("\n\n")[0]) if docstring else ""
+
+
+def table(head: list[str], rows: list[list[str]]) -> str:
+    lines = [head, ["---"] * len(head), *rows]
+    return "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines)
+
+
+def description(obj: griffe.Object) -> Iterator[str]:
+    docstring = docstring_of(obj)
+    if docstring is None:
+        yield summary(obj)
+        return
+    # Split on the headings here: griffe's parser drops an item that describes several arguments at once.
+    parts = re.split(r"^([A-Z][a-z]+):\n((?: {4}.*\n?|\n(?= {4}))+)", docstring.value, flags=re.MULTILINE)
+    yield prose(parts[0])
+    for title, body, after in zip(parts[1::3], parts[2::3], parts[3::3], strict=True):
+        yield f"**{'Arguments' if title == 'Args' else title}**"
+        if title in ("Args", "Raises", "Attributes"):
+            items = [" ".join(item.split()) for item in re.split(r"\n(?= {4}\S)", body)]
+            yield "\n".join("- " + inline(re.sub(r"^([\w*., ]+):", r"`\1`:", item)) for item in items)
+        else:
+            yield body.rstrip() if title.startswith("Example") else inline(body)
+        yield prose(after)
+
+
+def signature(name: str, function: griffe.Function, *, constructor: bool = False) -> str:
+    kinds = griffe.ParameterKind
+    words: list[str] = []
+    for one in function.parameters:
+        if one.name in ("self", "cls"):
+            continue
+        if one.kind is kinds.keyword_only and not any(word.startswith("*") for word in words):
+            words.append("*")
+        stars = {kinds.var_positional: "*", kinds.var_keyword: "**"}.get(one.kind, "")
+        annotation = f": {one.annotation}" if one.annotation else ""
+        default = f" = {one.default}" if one.default is not None and not stars else ""
+        words.append(f"{stars}{one.name}{annotation}{default}")
+    prefixes = {"classmethod": "@classmethod\n", "staticmethod": "@staticmethod\n", "async": "async "}
+    start = "".join(text for label, text in prefixes.items() if label in function.labels)
+    start += f"class {name}" if constructor else f"def {name}"
+    end = f" -> {function.returns}" if function.returns and not constructor else ""
+    line = f"{start}({', '.join(words)}){end}"
+    if len(line) > MAX_SIGNATURE_WIDTH:
+        line = f"{start}(\n" + "".join(f"    {word},\n" for word in words) + f"){end}"
+    return f"```python\n{line}\n```"
+
+
+def entry(name: str, obj: griffe.Object, level: int = 2) -> Iterator[str]:
+    """Describe one object, and its members if it is a class."""
+    yield f"{'#' * level} `{name}`"
+    short = name.rpartition(".")[2]
+    if obj.is_function:
+        yield from (signature(short, one) for one in obj.overloads or [obj])
+    elif obj.is_class:
+        init = next((one.members["__init__"] for one in [obj, *obj.mro()] if "__init__" in one.members), None)
+        if init is not None and init.is_function:
+            yield signature(short, init, constructor=True)
+        if obj.bases:
+            yield "Bases: " + ", ".join(f"`{base}`" for base in obj.bases)
+    elif obj.is_attribute and obj.annotation:
+        yield f"Type: `{obj.annotation}`"
+    elif obj.is_attribute and obj.value and len(str(obj.value)) <= MAX_SIGNATURE_WIDTH:
+        yield f"Value: `{obj.value}`"
+    yield from description(obj)
+    if not obj.is_class:
+        return
+    if "__init__" in obj.members and obj.members["__init__"].docstring:
+        yield from description(obj.members["__init__"])
+    members = public_members(obj)
+    fields = [
+        f"- `{key}`"
+        + (f" (`{one.annotation}`)" if one.annotation else "")
+        + (f": {inline(one.docstring.value)}" if one.docstring else "")
+        for key, one in members.items()
+        if not is_callable(one) and (one.docstring or "class-attribute" in one.labels or one.value is None)
+    ]
+    if fields:
+        yield from ["**Fields**", "\n".join(fields)]
+    for key, member in members.items():
+        if is_callable(member):
+            yield from entry(f"{name}.{key}", member, level + 1)
+
+
+# Pages
+
+
+def api_index() -> Iterator[str]:
+    yield "# Python API"
+    yield "Import public names from these modules. All other modules are internal and may change."
+    yield table(
+        ["Module", "Contents"], [[f"[`{path}`]({path}.md)", summary(module(path))] for path in PUBLIC_MODULES]
+    )
+
+
+def api_page(path: str) -> Iterator[str]:
+    yield f"# `{path}`"
+    yield from description(module(path))
+    rows, local = [], {}
+    for name, obj in sorted(exports(path).items(), key=lambda item: (item[0].lower(), item[0])):
+        page, title = homes()[obj.path]
+        if obj.is_module:
+            link = f"{path}.{name}.md"
+        else:
+            link = {path: "", "errors": "../errors.md"}.get(page, f"{page}.md") + f"#{title.lower()}"
+            if (page, title) == (path, name):
+                local[name] = obj
+        rows.append([f"[`{name}`]({link})", summary(obj)])
+    yield table(["Name", "Summary"], rows)
+    for name, obj in local.items():
+        yield from entry(name, obj)
+
+
+def errors_page() -> Iterator[str]:
+    def tree(parent: str, depth: int) -> Iterator[str]:
+        yield f"{'    ' * depth}- [`{parent}`](#{parent.lower()})"
+        for name, obj in errors().items():
+            if str(obj.bases[0]) == parent:
+                yield from tree(name, depth + 1)
+
+    yield "# Errors"
+    yield (
+        "Import these exceptions from `pyraft`. After a `NotAppliedError` it is safe to retry. After an\n"
+        "`OutcomeUnknownError` the command may have been applied. See also [Guarantees](guarantees.md) and\n"
+        "[Troubleshooting](../operations/troubleshooting.md)."
+    )
+    yield "\n".join(tree("RaftError", 0))
+    for name, obj in errors().items():
+        yield from entry(name, obj)
+
+
+def settings_page() -> Iterator[str]:
+    from pyraft import Config, ReloadableConfig
+
+    yield "# Settings"
+    yield (
+        "These are the fields of `Config`. Pass them as `Raft.open(..., config=Config(...))` or as\n"
+        "`pyraft serve --set NAME=VALUE`. Durations are in seconds. A *reloadable* setting can be changed on a\n"
+        "running server. [Deploy a cluster](../operations/deploy.md#tune-the-settings) explains when to change what."
+    )
+    for name, field in public_members(exports("pyraft")["Config"]).items():
+        if is_callable(field):
+            continue
+        value = getattr(Config(), name)
+        size = f" ({value >> 20} MiB)" if type(value) is int and value and value % 2**20 == 0 else ""
+        yield f"## `{name}`"
+        yield f"Default: `{value!r}`{size}." + " Reloadable." * hasattr(ReloadableConfig(), name)
+        yield from description(field)
+
+
+def metrics_page() -> Iterator[str]:
+    yield "# Metrics"
+    yield (
+        "Prometheus sees each name with the prefix `pyraft_` and the label `server`.\n"
+        "[Monitor a cluster](../operations/monitor.md) explains how to collect and read them."
+    )
+    for name, title, source in [
+        ("METRICS", "Raft", "Available from `Raft.metrics()`, `pyraft.metrics.collector` and `/metrics`."),
+        ("STATUS_METRICS", "Status", "Available from `pyraft.metrics.collector` and `/metrics`."),
+        ("SERVER_METRICS", "HTTP server and key-value store", "Available from `/metrics`."),
+    ]:
+        rows = [[f"`{one.name}`", one.kind, one.unit, inline(one.meaning)] for one in locate(name)]
+        yield from [f"## {title}", source, table(["Name", "Type", "Unit", "Description"], rows)]
+
+
+def cli_page() -> Iterator[str]:
+    for name in [name for name in os.environ if name.startswith("PYRAFT_")]:
+        del os.environ[name]  # Defaults are read from the environment, and one of them is a bearer token.
+    parser = locate("make_parser")()
+    yield "# Command line"
+    yield from command("pyraft", parser, "")
+    yield from [
+        "## Exit codes",
+        inline(parser.epilog),
+        "The [HTTP API](http.md#status-codes) page has details.",
+    ]
+
+
+def command(name: str, parser: argparse.ArgumentParser, help: str) -> Iterator[str]:
+    usage, rows, subcommands = [name], [], []
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            helps = {one.dest: one.help for one in action._choices_actions}
+            subcommands = [(f"{name} {key}", one, helps.get(key, "")) for key, one in action.choices.items()]
+            usage.append("COMMAND" if action.required else "[COMMAND]")
+        elif action.help != argparse.SUPPRESS and action.dest != "help":
+            choices = action.choices and "{" + ",".join(action.choices) + "}"
+            value = "" if action.nargs == 0 else action.metavar or choices or action.dest.upper()
+            label = f"{', '.join(action.option_strings)} {value}".strip()
+            rows.append([f"`{label}`", inline((action.help or "") % vars(action))])
+            if action.required or not action.option_strings:
+                usage.append(
+                    {"?": "[{}]", "*": "[{} ...]", "+": "{} ..."}.get(action.nargs, "{}").format(label)
+                )
+    if " " in name:
+        yield f"## `{name}`"
+    yield inline(parser.description or help)
+    options = " [options]" * any(row[0].startswith("`-") for row in rows)
+    yield f"```text\n{parser.usage or ' '.join(usage) + options}\n```"
+    if rows:
+        yield table(["Argument", "Description"], rows)
+    if subcommands:
+        links = [[f"[`{key}`](#{key.replace(' ', '-')})", inline(text)] for key, _, text in subcommands]
+        yield table(["Command", "Description"], links)
+    for one in subcommands:
+        yield from command(*one)
+
+
+def generate() -> dict[Path, str]:
+    """Return the text of every generated page."""
+    pages = {
+        "api/index": api_index(),
+        **{f"api/{path}": api_page(path) for path in PUBLIC_MODULES},
+        "cli": cli_page(),
+        "settings": settings_page(),
+        "metrics": metrics_page(),
+        "errors": errors_page(),
+    }
+    return {
+        REFERENCE / f"{name}.md": "\n\n".join([*filter(None, blocks), NOTICE]) + "\n"
+        for name, blocks in pages.items()
+    }
+
+
+if __name__ == "__main__":
+    generated = generate()
+    (REFERENCE / "api").mkdir(parents=True, exist_ok=True)
+    for page in (REFERENCE / "api").glob("*.md"):
+        page.unlink()
+    for page, text in generated.items():
+        page.write_text(text, encoding="utf-8")
