@@ -1,4 +1,4 @@
-"""``pyraft dev`` as people use it: every command of the HTTP reference, with its output."""
+"""``pyraft dev`` as people use it: every command of the tutorial and the HTTP reference, with its output."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.integration.clusters import PATIENCE, eventually
 from tests.ports import free_ports
 from tests.test_docs import blocks_of
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference" / "http.md"
+PROJECT = Path(__file__).parents[2]
 
 
 @contextmanager
@@ -55,15 +55,15 @@ def dev(folder):
 
 
 def environment(clients):
-    project = str(PAGE.parents[2])
+    project = str(PROJECT)
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     servers = ",".join(f"127.0.0.1:{clients + number}" for number in range(3))
     return {**os.environ, "PATH": path, "PYTHONPATH": project, "PYRAFT_SERVERS": servers}
 
 
-def commands():
+def commands(page):
     """Each command of the page's console blocks, and what it prints."""
-    for block in blocks_of(PAGE.read_text(encoding="utf-8"), PAGE.name):
+    for block in blocks_of((PROJECT / "docs" / page).read_text(encoding="utf-8"), page):
         if block.language == "console":
             for part in re.split(r"^\$ ", block.code, flags=re.MULTILINE)[1:]:
                 command, _, printed = part.partition("\n")
@@ -102,10 +102,11 @@ def test_a_start_that_fails_is_told_although_an_earlier_one_went_well(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_tour_prints_what_the_page_says_and_everybody_ends(tmp_path):
+@pytest.mark.parametrize("page", ["tutorial/2-key-value-store.md", "reference/http.md"])
+def test_the_tour_prints_what_the_page_says_and_everybody_ends(tmp_path, page):
     with dev(tmp_path) as (clients, output):
         shift = 0
-        for number, (command, printed) in enumerate(commands()):
+        for number, (command, printed) in enumerate(commands(page)):
             if number == 1:
                 with urlopen(f"http://127.0.0.1:{clients}/v1/keys/colour") as answer:
                     shift = int(answer.headers["etag"].strip('"')) - 3
