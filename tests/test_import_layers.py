@@ -154,6 +154,7 @@ CONFINED = {
     "importlib": [
         "__init__",
         "cli.main",
+        "client",
         "core.runtime.compiled",
         "logstore",
         "snapshots",

@@ -7,15 +7,15 @@ from argparse import Namespace
 from typing import Any
 from urllib.parse import urlencode
 
+from ..client.refusals import reason_of
 from ..errors import ConfigError, SnapshotFailedError
 from ..snapshots.backup_file import check_backup, read_backup, save_backup
 from ..snapshots.base import SnapshotMeta
 from .asking import confirm
+from .cluster import CODES, Cluster, code_of
 from .ending import DAMAGED, DONE, NOT_APPLIED, USAGE, End
 from .entries import members_text
-from .http import Servers
 from .progress import Progress, size_of
-from .rounds import CODES, code_of
 from .tables import printable, say, say_json
 
 _SILENCE_SECONDS = 600.0
@@ -29,7 +29,7 @@ def backup(options: Namespace) -> int:
     _check_target(options.file)
     path = f"/v1/backup?{urlencode({'max_age': options.max_age, 'timeout': options.timeout})}"
     with (
-        Servers(options).download(path, _SILENCE_SECONDS) as response,
+        Cluster(options).download(path, _SILENCE_SECONDS) as response,
         Progress("backup", int(response.headers["content-length"] or 0)) as progress,
     ):
         try:
@@ -62,7 +62,7 @@ def _check_target(path: str) -> None:
 def restore(options: Namespace) -> int:
     """Replace the state of the whole cluster."""
     meta = _check(options.file)
-    servers = Servers(options)
+    servers = Cluster(options)
     cluster, place = servers.leader()
     id = cluster["leader"]
     members = [f"{one['id']} at {one['address']}" for one in cluster["members"]]
@@ -78,7 +78,7 @@ def restore(options: Namespace) -> int:
     with open(options.file, "rb") as file, Progress("restore", size) as progress:
         answer = servers.upload(place, "/v1/backup", progress.reading(file), size, _SILENCE_SECONDS)
     if answer.status >= 300:
-        raise End(code_of(answer.status, _CODES), answer.error)
+        raise End(code_of(answer.status, _CODES), reason_of(answer))
     if options.json:
         say_json({"file": options.file, "index": meta.index, "bytes": meta.size, "leader": id})
     else:

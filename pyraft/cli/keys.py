@@ -7,18 +7,19 @@ from argparse import Namespace
 from typing import Any
 from urllib.parse import urlencode
 
+from ..client.wire import Reply
 from ..config import LARGEST_MESSAGE_BYTES
+from .cluster import Cluster, checked_text, key_path
 from .ending import DONE, USAGE, End
-from .http import Servers, checked_text, key_path
 from .tables import printable, say, say_bytes, say_json, say_next, say_table
 
 _SHORT = 60
 
 
 def get(options: Namespace) -> int:
-    answer = Servers(options).ask("GET", f"{key_path(options.key)}?{urlencode({'max_age': options.max_age})}")
+    answer = Cluster(options).ask("GET", f"{key_path(options.key)}?{urlencode({'max_age': options.max_age})}")
     if options.json:
-        say_json({"key": options.key, "revision": answer.revision, **_as_json(answer.body)})
+        say_json({"key": options.key, "revision": _revision(answer), **_as_json(answer.body)})
     else:
         say_bytes(answer.body)
     return DONE
@@ -27,9 +28,9 @@ def get(options: Namespace) -> int:
 def put(options: Namespace) -> int:
     value = _input() if options.value == "-" else options.value.encode("utf-8", "surrogateescape")
     path = key_path(options.key) + (f"?{urlencode({'ttl': options.ttl})}" if options.ttl is not None else "")
-    answer = Servers(options).ask("PUT", path, value, _expectation(options))
+    answer = Cluster(options).ask("PUT", path, value, _expectation(options))
     if options.json:
-        say_json({"key": options.key, "revision": answer.revision})
+        say_json({"key": options.key, "revision": _revision(answer)})
     return DONE
 
 
@@ -48,14 +49,14 @@ def _input() -> bytes:
 
 
 def delete(options: Namespace) -> int:
-    Servers(options).ask("DELETE", key_path(options.key), headers=_expectation(options))
+    Cluster(options).ask("DELETE", key_path(options.key), headers=_expectation(options))
     if options.json:
         say_json({"key": options.key, "deleted": True})
     return DONE
 
 
 def add(options: Namespace) -> int:
-    answer = Servers(options).ask("POST", f"{key_path(options.key)}?add={options.amount}")
+    answer = Cluster(options).ask("POST", f"{key_path(options.key)}?add={options.amount}")
     number = int(answer.body)
     if options.json:
         say_json({"key": options.key, "value": number})
@@ -65,11 +66,11 @@ def add(options: Namespace) -> int:
 
 
 def list_keys(options: Namespace) -> int:
-    servers, after, rows = Servers(options), "", []
+    servers, after, rows = Cluster(options), "", []
     checked_text("a prefix", options.prefix)
     while True:
         query = urlencode({"prefix": options.prefix, "after": after, "max_age": options.max_age})
-        page = servers.ask("GET", f"/v1/keys?{query}").json()
+        page = servers.get_json(f"/v1/keys?{query}")
         for entry in page["keys"]:
             if options.json:
                 say_next(entry)
@@ -88,7 +89,7 @@ def watch(options: Namespace) -> int:
     # Hashes: the revision alone is the same again in a cluster that was set up anew.
     known: dict[str, int] = {}
     state: set[str] | None = None  # the keys of a whole state that is still coming
-    for event in Servers(options).follow(f"/v1/watch?{urlencode({'prefix': options.prefix})}"):
+    for event in Cluster(options).follow(f"/v1/watch?{urlencode({'prefix': options.prefix})}"):
         if event["whole"]:
             state = set()
         elif event["begins"]:  # what was coming broke off
@@ -116,6 +117,10 @@ def _say_change(options: Namespace, index: int, entry: dict[str, Any]) -> None:
         say_next(f"delete {printable(entry['key'])}")
     else:
         say_next(f"put {printable(entry['key'])} {_short(entry)}")
+
+
+def _revision(reply: Reply) -> int:
+    return int((reply.headers.get("etag") or "0").strip('"'))
 
 
 def _short(entry: dict[str, Any]) -> str:

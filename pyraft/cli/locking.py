@@ -22,9 +22,8 @@ from ..errors import (
     RaftError,
     UnsupportedProtocolError,
 )
-from .certificates import tls_contexts
+from .cluster import tls_contexts, token_of
 from .ending import NO, NOT_APPLIED, UNKNOWN, USAGE, End
-from .http import token_of
 from .streams import tell
 
 _WARN_SHARE, _KILL_SHARE = 0.4, 0.1

@@ -11,8 +11,8 @@ from math import isfinite
 from typing import Any
 
 from .. import __version__
+from .cluster import DEFAULT_SERVERS
 from .ending import UNKNOWN, End
-from .http import DEFAULT_SERVERS
 from .streams import fill_gaps, silence, tell
 from .tables import printable
 

@@ -6,8 +6,8 @@ from argparse import Namespace
 from typing import Any
 from urllib.parse import quote
 
+from .cluster import Cluster, checked_text
 from .ending import DONE, NO, NOT_APPLIED, UNKNOWN, USAGE, End
-from .http import Servers, checked_text
 from .tables import printable, say, say_json, say_table
 
 _CATCH_UP_SECONDS = 30.0
@@ -17,7 +17,7 @@ _CATCH_UP_SECONDS = 30.0
 def status(options: Namespace) -> int:
     """A row for each member; ends with 1 if the cluster cannot take commands."""
     try:
-        found = Servers(options).ask("GET", "/v1/status").json()
+        found = Cluster(options).get_json("/v1/status")
     except End as end:
         if end.code != NOT_APPLIED:
             raise
@@ -85,7 +85,7 @@ def _milliseconds(seconds: float | None) -> str | None:
 
 
 def list_members(options: Namespace) -> int:
-    members = Servers(options).ask("GET", "/v1/members").json()["members"]
+    members = Cluster(options).get_json("/v1/members")["members"]
     if options.json:
         for member in members:
             say_json(member)
@@ -124,7 +124,7 @@ def lead(options: Namespace) -> int:
 
 
 def _find(options: Namespace) -> dict[str, Any]:
-    members: list[dict[str, Any]] = Servers(options).ask("GET", "/v1/members").json()["members"]
+    members: list[dict[str, Any]] = Cluster(options).get_json("/v1/members")["members"]
     found = next((member for member in members if member["id"] == options.id), None)
     if found is None:
         raise End(NO, f"there is no member {options.id!r}")
@@ -138,7 +138,7 @@ def _change(options: Namespace, method: str, rest: str = "", address: str = "", 
     checked_text("an address", address)
     patience = 0.0 if options.timeout else patience  # what somebody has typed counts
     try:
-        Servers(options).ask(method, path, address.encode(), patience=patience)
+        Cluster(options).ask(method, path, address.encode(), patience=patience)
     except End as end:
         if end.code != UNKNOWN:
             raise

@@ -21,10 +21,10 @@ from ..runtime import NotifyChannel
 from ..store.packing import pack
 from . import replies
 from .outbox import Command, Outbox
-from .refusals import Refusals, not_yet
-from .servers import Pace, Patience, Servers
+from .refusals import RetryPolicy, error_of, is_for_another, not_yet
+from .servers import Patience, Servers
 from .tracing import ClientTracing, find_tracer
-from .wire import Place, Question, Reply, TooLateError, Wire
+from .wire import Question, Reply, TooLateError, Wire
 
 if TYPE_CHECKING:
     import random
@@ -88,9 +88,7 @@ class Conversation:
         self._lock = runtime.lock()
         self._task: Task | None = None
         self._is_closing = False
-        self._pace = Pace(runtime.random("client-commands"))
-        self._refusals = Refusals(servers, runtime)
-        self._place: Place | None = None
+        self._retry = RetryPolicy(servers, runtime, "client-commands")
         self._patience = Patience(max(ttl / _SIGNS, _LEAST_PATIENCE), _LONGEST_PATIENCE, runtime)
         self._sign_at = inf
         self._must_sign = False
@@ -198,7 +196,7 @@ class Conversation:
             if reply.status != 200:
                 self._take_refusal(reply, [], self._outbox.refuse_waiting)
                 return
-            _, session, most, *_ = replies.fields_of(self._asked, reply, 3)
+            _, session, most, *_ = replies.fields_of(self._retry.place, reply, 3)
         except Exception as error:  # whatever it is: this thread goes on
             self._pause(error)
             return
@@ -212,7 +210,7 @@ class Conversation:
 
     def _say(self, batch: list[Command]) -> None:
         """Send commands, or a sign of life if there is none."""
-        now, place = self._runtime.through_sleep(), self._asked
+        now, place = self._runtime.through_sleep(), self._retry.place
         number = batch[0].number if batch else self._outbox.next_number
         data = [[one.data, one.ttl] if one.ttl else one.data for one in batch]
         body = pack([1, number, number, data, self.session_ttl])
@@ -242,14 +240,14 @@ class Conversation:
 
     def _take_refusal(self, reply: Reply, batch: list[Command], refuse: Callable[[RaftError], None]) -> None:
         """Go on elsewhere, or tell those who wait that it is of no use."""
-        place = self._asked
-        error = replies.error_of(place, reply, self.session)
+        place = self._retry.place
+        error = error_of(place, reply, self.session)
         if isinstance(error, SessionEndedError):
             self._lose(error)
             return
         self._outbox.end(batch, is_known=not isinstance(error, OutcomeUnknownError))
-        if self._refusals.is_final(place, reply):
-            number = replies.details_of(reply).get("number")
+        if self._retry.is_final(place, reply):
+            number = reply.details.get("number")
             wrong = [command for command in batch if command.number == number]
             if wrong:
                 self._outbox.refuse(wrong, error)
@@ -264,8 +262,7 @@ class Conversation:
 
         The servers' clocks go on while this machine sleeps, so ours for this has to.
         """
-        self._pace.reset()
-        self._refusals.forget()
+        self._retry.record_success()
         self._outbox.trouble = ""
         passed = self._runtime.through_sleep() - since
         self.alive_until = max(self.alive_until, since + self._ttl * _CLOCKS_AGREE)
@@ -283,12 +280,12 @@ class Conversation:
     def _end_one(self) -> None:
         """End an older session for good, lest a command of it still comes through behind newer ones."""
         try:
-            place = self._asked
+            place = self._retry.place
             reply = self._ask("DELETE", self._to_end[0])
             if reply.status not in _ENDED:
                 if reply.is_closed_to_us:
                     self._servers.avoid(place)
-                raise replies.error_of(place, reply)
+                raise error_of(place, reply)
         except RaftError as error:
             self._pause(error)
             return
@@ -300,20 +297,13 @@ class Conversation:
         while (left := deadline - self._runtime.now()) > 0:
             try:
                 reply = self._ask("DELETE", address, most=left)
-                if not replies.is_for_another(reply) and not reply.is_closed_to_us:
+                if not is_for_another(reply) and not reply.is_closed_to_us:
                     return
-                self._pause(replies.error_of(self._asked, reply))
+                self._pause(error_of(self._retry.place, reply))
             except TransportError as error:
                 self._pause(error)
 
     # ── asking ──
-
-    @property
-    def _asked(self) -> Place:
-        """Whom we asked last."""
-        if self._place is None:
-            self._place = self._servers.first()
-        return self._place
 
     def _ask_traced(self, batch: list[Command], path: str, body: bytes, may_go: Callable[[], bool]) -> Reply:
         if self._tracing is None:
@@ -334,8 +324,10 @@ class Conversation:
         # One that is silent must not cost us the session.
         seconds = min(self._patience.begin(self._ttl / 2 if self.session else inf), most)
         mark = "&" if "?" in path else "?"
-        question = Question(method, f"{path}{mark}timeout={seconds:.3f}", body, headers, may_go)
-        place = self._asked
+        question = Question(
+            method, f"{path}{mark}timeout={seconds:.3f}", body, headers, may_go, wants_receipt=True
+        )
+        place = self._retry.place
         self._outbox.trouble = self._outbox.trouble or not_yet(place)
         try:
             reply = self._wire.ask(place, question, seconds + _GRACE)
@@ -343,26 +335,20 @@ class Conversation:
             raise
         except TransportError:
             self._patience.miss()
-            self._servers.avoid(place)
+            self._retry.record_unreachable(place)
             raise
         self._patience.reset()
         self._servers.note_members(reply.headers.get("pyraft-members"))
         if "pyraft-leader" in reply.headers:
             self._servers.note_leader(reply.headers["pyraft-leader"])
         if reply.status == 200:
-            self._place = self._servers.leader or place
+            self._retry.prefer_leader()
         return reply
 
     def _pause(self, error: Exception) -> None:
         """It did not work: the next one, after a while."""
-        self._outbox.trouble = self._refusals.explain(error)
-        self._next_place()
-        pause = self._pace.pause()
-        if pause:
-            self._runtime.signal().wait(pause)
-
-    def _next_place(self) -> None:
-        self._place = self._servers.after(self._asked)
+        self._outbox.trouble = self._retry.explain(error)
+        self._retry.rotate()
 
 
 def _closed() -> NotAppliedError:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ..errors import NotDeliveredError, RaftError, TransportError
-from . import replies
-from .refusals import Refusals
-from .servers import Pace, Servers
-from .wire import Place, Question, Refused, Wire
+from .refusals import RetryPolicy, error_of
+from .servers import Servers
+from .wire import Place, Question, Refused, Wire, parse_events
 
 if TYPE_CHECKING:
     from ..runtime import Runtime, Task
@@ -28,8 +26,7 @@ class Follower(ABC):
         self._wire = wire
         self._servers = servers
         self._name = name
-        self._pace = Pace(runtime.random(name))
-        self._refusals = Refusals(servers, runtime)
+        self._retry = RetryPolicy(servers, runtime, name)
         self._is_over = False
         self._task: Task | None = None
 
@@ -57,13 +54,11 @@ class Follower(ABC):
         self._wire.close()
 
     def _run(self) -> None:
-        place = self._servers.first()
         while not self._is_over:
-            error = self._listen(place)
+            error = self._listen(self._retry.place)
             if error is not None and not self.fail(error):
                 break
-            place = self._servers.after(place)
-            self._runtime.signal().wait(self._pace.pause())
+            self._retry.rotate()
         self._wire.close()
 
     def _listen(self, place: Place) -> RaftError | None:
@@ -71,15 +66,14 @@ class Follower(ABC):
         target, headers = self.question()
         try:
             lines = self._wire.follow(place, Question("GET", target, b"", headers), _SILENCE)
-            for id, data in _events(self._noting_members(place, lines)):
-                self._pace.reset()
-                self._refusals.forget()
+            for id, data in parse_events(self._noting_members(place, lines)):
+                self._retry.record_success()
                 self.take(id, data)
         except Refused as refused:
-            if self._refusals.is_final(place, refused.reply):
-                return replies.error_of(place, refused.reply)
+            if self._retry.is_final(place, refused.reply):
+                return error_of(place, refused.reply)
         except NotDeliveredError:
-            self._servers.avoid(place)
+            self._retry.record_unreachable(place)
         except (TransportError, ValueError, KeyError, TypeError, AttributeError):
             pass  # it broke off, or is no server of pyraft's: the next one
         return None
@@ -91,15 +85,3 @@ class Follower(ABC):
                 self._servers.note_members(line[9:].decode().strip())
             self._servers.see(place)
             yield line
-
-
-def _events(lines: Iterable[bytes]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """The id, if there is one, and the data of each."""
-    id = ""
-    for line in lines:
-        name, _, value = line.decode().rstrip("\r\n").partition(": ")
-        if name == "id":
-            id = value
-        elif name == "data":
-            yield id, json.loads(value)
-            id = ""

@@ -11,8 +11,8 @@ from ..runtime import NotifyChannel
 from ..store.packing import pack
 from . import replies
 from .outbox import Done
-from .refusals import Refusals, not_yet
-from .servers import Pace, Patience, Servers
+from .refusals import RetryPolicy, error_of, not_yet
+from .servers import Patience, Servers
 from .wire import Place, Question, Reply, Wire
 
 if TYPE_CHECKING:
@@ -59,9 +59,7 @@ class Reader:
         self._alarm_at = inf
         self._task: Task | None = None
         self._is_closing = False
-        self._pace = Pace(runtime.random("client-reads"))
-        self._refusals = Refusals(servers, runtime)
-        self._place: Place | None = None
+        self._retry = RetryPolicy(servers, runtime, "client-reads")
         self._patience = Patience(_LEAST_PATIENCE, _LONGEST_PATIENCE, runtime)
         self._trouble = ""  # the latest since a server answered
 
@@ -138,9 +136,7 @@ class Reader:
             return batch
 
     def _ask(self, batch: list[Reading]) -> None:
-        if self._place is None:
-            self._place = self._servers.first()
-        place = self._place
+        place = self._retry.place
         left = batch[0].deadline - self._runtime.now()
         seconds = self._patience.begin(left / 3)  # others get their turn before that
         longest = seconds + _GRACE
@@ -158,34 +154,30 @@ class Reader:
         except Exception as error:  # whatever it is: this thread goes on
             if isinstance(error, TransportError):
                 self._patience.miss()
-                self._servers.avoid(place)
-            self._go_on_elsewhere(place, error)
+                self._retry.record_unreachable(place)
+            self._go_on_elsewhere(error)
             return
         self._patience.reset()
         self._servers.note_members(reply.headers.get("pyraft-members"))
         self._servers.see(place, index)
-        self._pace.reset()
-        self._refusals.forget()
+        self._retry.record_success()
         self._trouble = ""
         for reading, answer in zip(batch, answers, strict=False):
             self._tell(reading, *replies.outcome_of(answer))
         if not answers:
-            self._go_on_elsewhere(place, NotAppliedError(f"{place} answered nothing"))
+            self._go_on_elsewhere(NotAppliedError(f"{place} answered nothing"))
 
     def _take_refusal(self, place: Place, reply: Reply, batch: list[Reading]) -> None:
-        error = replies.error_of(place, reply)
-        if self._refusals.is_final(place, reply):
+        error = error_of(place, reply)
+        if self._retry.is_final(place, reply):
             for reading in batch:
                 self._tell(reading, None, error)
             return
-        self._go_on_elsewhere(place, error)
+        self._go_on_elsewhere(error)
 
-    def _go_on_elsewhere(self, place: Place, error: Exception) -> None:
-        self._trouble = self._refusals.explain(error)
-        self._place = self._servers.after(place)
-        pause = self._pace.pause()
-        if pause:
-            self._runtime.signal().wait(pause)
+    def _go_on_elsewhere(self, error: Exception) -> None:
+        self._trouble = self._retry.explain(error)
+        self._retry.rotate()
 
     def _tell(self, reading: Reading, value: Any, error: BaseException | None) -> None:
         with self._lock:

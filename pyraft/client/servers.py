@@ -85,8 +85,13 @@ class Servers:
         scout: called with a place that works, when it is time to ask for the members; it must not block.
     """
 
-    def __init__(self, given: str | Iterable[str], follow: bool, runtime: Runtime) -> None:
+    def __init__(
+        self, given: str | Iterable[str], follow: bool, runtime: Runtime, *, in_order: bool = False
+    ) -> None:
         """Read the places.
+
+        Args:
+            in_order: Start with the first server instead of a random one.
 
         Raises:
             ConfigError: there is none, or one is not host:port.
@@ -101,7 +106,7 @@ class Servers:
         self._leader: Place | None = None
         self._avoided: dict[Place, tuple[float, float]] = {}  # until when, and for how long that was
         self._now = runtime.now
-        self._start = runtime.random("client").randrange(len(self._given))
+        self._start = 0 if in_order else runtime.random("client").randrange(len(self._given))
 
     @property
     def all(self) -> list[Place]:
@@ -189,8 +194,8 @@ class Servers:
         return until > self._now()
 
 
-def places_of(given: Any) -> list[Place]:
-    """``"host:port,host:port"``, or a list of such.
+def places_of(given: Any, name: str = "servers") -> list[Place]:
+    """``"host:port,host:port"``, or a list of such; errors call the setting ``name``.
 
     Raises:
         ConfigError: there is none, or one is not host:port.
@@ -200,14 +205,12 @@ def places_of(given: Any) -> list[Place]:
     if isinstance(given, bytes) or not isinstance(given, Iterable):
         raise ConfigError(f"servers={given!r:.200} names no servers: use 'host:port,host:port', or a list")
     texts = [text.strip() if isinstance(text, str) else text for text in given]
-    places = [Place(*split_address(text, "servers")) for text in texts if text != ""]
+    places = [Place(*split_address(text, name)) for text in texts if text != ""]
     if not places:
-        raise ConfigError("servers names no server: use the host:port of one member at least")
+        raise ConfigError(f"{name} names no server: use the host:port of one member at least")
     for place in places:
         if not place.host or not place.port:
-            raise ConfigError(
-                f"servers: {str(place)!r} is no place to connect to: it needs a host and a port"
-            )
+            raise ConfigError(f"{name}: {str(place)!r} is no place to connect to: it needs a host and a port")
     return list(dict.fromkeys(places))
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
+import os
 import selectors
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from http.client import (
     BadStatusLine,
     HTTPConnection,
@@ -16,7 +19,7 @@ from http.client import (
     RemoteDisconnected,
 )
 from io import BufferedReader, RawIOBase
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 from ..errors import NotDeliveredError, TransportError
 
@@ -27,7 +30,8 @@ if TYPE_CHECKING:
 
 _MOST_ANSWER_BYTES = 64 << 20
 _MOST_LINE_BYTES = 64 << 20
-_CONNECT_SECONDS = 3.0
+_PIECE_BYTES = 512 * 1024
+CONNECT_SECONDS = 3.0
 _BEGIN_SECONDS = 4.0
 """So long an answer that goes on may take to begin, at first: servers begin at once."""
 
@@ -52,6 +56,8 @@ class Question:
     headers: Mapping[str, str] = field(default_factory=dict)
     may_go: Callable[[], bool] = lambda: True
     """Asked before the first byte is sent: connecting may have taken long."""
+    wants_receipt: bool = False
+    """Add a nonce, which a server repeats in an error response to prove that the error is its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +67,19 @@ class Reply:
     status: int
     headers: Mapping[str, str]
     body: bytes
+    has_receipt: bool = False
+    """The server itself sent this error in response to this request."""
+    lacks_receipt: bool = False
+    """This error has no receipt although the server issues them, so a proxy may have sent it."""
+
+    @property
+    def details(self) -> dict[str, Any]:
+        """The fields of a JSON object in the body; empty for any other body."""
+        try:
+            found = json.loads(self.body)
+        except (ValueError, RecursionError):
+            return {}
+        return found if isinstance(found, dict) else {}
 
     @property
     def is_closed_to_us(self) -> bool:
@@ -102,6 +121,10 @@ class TooLateError(NotDeliveredError):
     """By the time when a server could be asked, nobody waited for the answer any more."""
 
 
+class HandshakeRejectedError(NotDeliveredError):
+    """The server closed the connection after the TLS handshake, probably because of the client certificate."""
+
+
 class Refused(Exception):
     """A server that was to tell what goes on answered something else."""
 
@@ -118,15 +141,19 @@ class HttpWire(Wire):
         runtime: Runtime,
         token: str | None = None,
         context: Callable[[], ssl.SSLContext] | None = None,
+        connect_seconds: float = CONNECT_SECONDS,
     ) -> None:
         """Nothing is sent yet.
 
         Args:
             context: what the next connection needs for TLS; None = no TLS.
+            connect_seconds: Timeout for opening a connection.
         """
         self._runtime = runtime
         self._headers = {} if token is None else {"authorization": f"Bearer {token}"}
         self._context = context
+        self._connect_seconds = connect_seconds
+        self._expects_receipts = False
         self._place: Place | None = None
         self._connection: HTTPConnection | None = None
         self._socket: _Timed | None = None
@@ -142,15 +169,27 @@ class HttpWire(Wire):
             self._is_busy = False
 
     def _ask(self, place: Place, question: Question, deadline: float) -> Reply:
-        response = self._send(place, question, deadline)
+        nonce = new_nonce() if question.wants_receipt else ""
+        return self._receive(place, self._send(place, question, deadline, nonce), nonce)
+
+    def _receive(self, place: Place, response: HTTPResponse, nonce: str = "") -> Reply:
+        """Read the whole response, and check the receipt of an error if the request had a ``nonce``."""
         try:
             body = response.read(_MOST_ANSWER_BYTES + 1)
             if len(body) > _MOST_ANSWER_BYTES:
                 raise OSError(f"its answer has more than {_MOST_ANSWER_BYTES} bytes")
+            if response.length:  # With a size limit, read() does not raise for a truncated body.
+                raise OSError(f"the connection closed {response.length} bytes before the end of the response")
         except (OSError, HTTPException, ValueError) as error:
             self._drop()
             raise _no_answer(place, error) from error
-        reply = _reply(response, body)
+        reply = Reply(response.status, {name.lower(): value for name, value in response.getheaders()}, body)
+        if reply.status < 300:
+            self._expects_receipts = "pyraft-receipts" in reply.headers
+        elif nonce and reply.details.get("receipt") == f"{nonce} {reply.status}":
+            reply = replace(reply, has_receipt=True)
+        elif nonce and self._expects_receipts:
+            reply = replace(reply, lacks_receipt=True)
         if reply.is_closed_to_us:
             self._drop()  # behind a balancer the next connection may lead to another server
         return reply
@@ -160,7 +199,7 @@ class HttpWire(Wire):
         try:
             response = self._begin(place, question, silence)
             if response.status != 200:
-                raise Refused(_reply(response, response.read(_MOST_ANSWER_BYTES)))
+                raise Refused(self._receive(place, response))
             while True:
                 assert self._socket is not None
                 self._socket.deadline = self._runtime.now() + silence
@@ -183,6 +222,60 @@ class HttpWire(Wire):
             is_slow = self._runtime.now() >= until
             self._begin_seconds = min(2 * self._begin_seconds, silence) if is_slow else _BEGIN_SECONDS
 
+    @contextmanager
+    def download(self, place: Place, question: Question, silence: float) -> Iterator[HTTPResponse]:
+        """Yield a response of any size, to be read in pieces that arrive at most ``silence`` seconds apart.
+
+        Raises:
+            Refused: The status is not 200.
+            TransportError: No response arrived, or a chunked response was cut off.
+        """
+        try:
+            self._open_for_transfer(place, silence)
+            response = self._request(place, question)
+            if response.status != 200:
+                raise Refused(self._receive(place, response))
+            with response:
+                yield response
+        except HTTPException as error:
+            raise TransportError(f"{place} broke off in the middle: {text_of(error)}") from error
+        finally:
+            self._drop()
+
+    def upload(self, place: Place, target: str, body: BinaryIO, size: int, silence: float) -> Reply:
+        """PUT ``size`` bytes of ``body``, allowing ``silence`` seconds for each piece and for the response.
+
+        Raises:
+            NotDeliveredError: The body was not sent completely, and no response arrived.
+            Refused: The request was rejected before the body was sent completely.
+            TransportError: The outcome is unknown.
+        """
+        connection = self._open_for_transfer(place, silence)
+        connection.blocksize = _PIECE_BYTES
+        is_sent, nonce = False, new_nonce()
+        headers = {**self._headers, "content-length": str(size)}
+        try:
+            with suppress(ConnectionError):  # The server may have responded early and closed the connection.
+                connection.request("PUT", _with_nonce(target, nonce), body, headers)
+                is_sent = True
+            response = connection.getresponse()
+            reply = self._receive(place, response, nonce)
+        except (OSError, HTTPException, ValueError) as error:
+            kind = TransportError if is_sent else NotDeliveredError
+            raise kind(str(_no_answer(place, error))) from error
+        finally:
+            self._drop()
+        if not is_sent and reply.status >= 300:
+            raise Refused(reply)
+        return reply
+
+    def _open_for_transfer(self, place: Place, silence: float) -> HTTPConnection:
+        """Open a new connection that limits each pause rather than the total time."""
+        self._open(place, self._runtime.now() + 2 * CONNECT_SECONDS)
+        assert self._connection is not None and self._socket is not None
+        self._socket.silence = silence
+        return self._connection
+
     def interrupt(self) -> None:
         connected = self._socket
         if self._is_busy and connected is not None:
@@ -194,18 +287,25 @@ class HttpWire(Wire):
         if not self._is_busy:
             self._drop()
 
-    def _send(self, place: Place, question: Question, deadline: float) -> HTTPResponse:
+    def _send(self, place: Place, question: Question, deadline: float, nonce: str = "") -> HTTPResponse:
         if place != self._place or not self._is_connected():
-            self._connect(place, deadline)
-            if self._context is not None and not self._is_let_in(place, deadline):
-                self._connect(place, deadline)
-        assert self._connection is not None and self._socket is not None
+            self._open(place, deadline)
+        assert self._socket is not None
         self._socket.deadline = deadline
         if not question.may_go():
             raise TooLateError("it was too late to send it")
-        headers = {**self._headers, **question.headers}
+        return self._request(place, question, nonce)
+
+    def _open(self, place: Place, deadline: float) -> None:
+        self._connect(place, deadline)
+        if self._context is not None and not self._is_let_in(place, deadline):
+            self._connect(place, deadline)
+
+    def _request(self, place: Place, question: Question, nonce: str = "") -> HTTPResponse:
+        assert self._connection is not None
+        target, headers = _with_nonce(question.target, nonce), {**self._headers, **question.headers}
         try:
-            self._connection.request(question.method, question.target, question.body or None, headers)
+            self._connection.request(question.method, target, question.body or None, headers)
             return self._connection.getresponse()
         except (OSError, HTTPException, ValueError) as error:
             self._drop()
@@ -218,7 +318,7 @@ class HttpWire(Wire):
 
     def _connect(self, place: Place, deadline: float) -> None:
         self._drop()
-        seconds = min(deadline - self._runtime.now(), _CONNECT_SECONDS)
+        seconds = min(deadline - self._runtime.now(), self._connect_seconds)
         try:
             plain = socket.create_connection(place, timeout=max(seconds, 0.001))
             try:
@@ -254,7 +354,7 @@ class HttpWire(Wire):
             self._connection.getresponse().read(_MOST_ANSWER_BYTES)
         except (OSError, HTTPException, ValueError) as error:
             self._drop()
-            raise NotDeliveredError(
+            raise HandshakeRejectedError(
                 f"{place} hangs up before it hears anything: does it want another certificate? ({text_of(error)})"
             ) from error
         return self._is_connected()
@@ -272,12 +372,13 @@ class _Timed:
 
     def __init__(self, plain: socket.socket, now: Callable[[], float]) -> None:
         self.deadline = now()
+        self.silence: float | None = None  # If set, each call may take this long, whatever the deadline.
         self._plain = plain
         self._now = now
 
     def arm(self) -> None:
         """Let the next call end in time."""
-        left = self.deadline - self._now()
+        left = self.silence or self.deadline - self._now()
         if left <= 0:
             raise TimeoutError("no answer came in time")
         self._plain.settimeout(left)
@@ -327,8 +428,28 @@ class _Reader(RawIOBase):
         super().close()
 
 
-def _reply(response: HTTPResponse, body: bytes) -> Reply:
-    return Reply(response.status, {name.lower(): value for name, value in response.getheaders()}, body)
+def new_nonce() -> str:
+    """Return a value that no earlier response can contain."""
+    return os.urandom(8).hex()
+
+
+def _with_nonce(target: str, nonce: str) -> str:
+    # The nonce travels in the query and returns in the body, because proxies drop headers they do not know.
+    return f"{target}{'&' if '?' in target else '?'}receipt={nonce}" if nonce else target
+
+
+def parse_events(lines: Iterable[bytes]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the id (empty if there is none) and the data of each server-sent event."""
+    id = ""
+    for line in lines:
+        if not line.endswith(b"\n"):  # The stream was cut off.
+            return
+        name, _, value = line.decode().rstrip("\r\n").partition(": ")
+        if name == "id":
+            id = value
+        elif name == "data":
+            yield id, json.loads(value)
+            id = ""
 
 
 def _no_answer(place: Place, error: Exception) -> TransportError:

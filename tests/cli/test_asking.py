@@ -13,8 +13,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from pyraft.cli import main
+from pyraft.cli.cluster import Cluster, token_of
 from pyraft.cli.ending import End
-from pyraft.cli.http import Servers, token_of
 from pyraft.cli.main import make_parser
 from pyraft.configuration import Configuration
 from pyraft.snapshots.backup_file import save_backup
@@ -23,7 +23,7 @@ from tests.ports import free_ports
 
 
 @contextmanager
-def proxy(*statuses, body=b"", kind="application/json", length=None):
+def proxy(*statuses, body=b"", kind="application/json", length=None, missing=0):
     """Something in front of the servers that answers itself: one status after the other, and the last for ever.
 
     With the body ``REFUSAL`` it stands for a member, and adds a receipt if the request asks for one.
@@ -46,7 +46,7 @@ def proxy(*statuses, body=b"", kind="application/json", length=None):
             self.send_header("location", "https://127.0.0.1/")
             self.send_header("content-type", kind)
             if length is None:
-                self.send_header("content-length", str(len(content)))
+                self.send_header("content-length", str(len(content) + missing))
             else:
                 self.send_header("transfer-encoding", length)
             self.end_headers()
@@ -66,13 +66,12 @@ def proxy(*statuses, body=b"", kind="application/json", length=None):
 
 
 @pytest.mark.parametrize(
-    ("status", "code"), [(301, 2), (307, 2), (429, 3), (502, 4), (503, 4), (504, 4), (524, 4)]
+    ("status", "code"), [(301, 2), (307, 2), (429, 3), (502, 4), (503, 3), (504, 4), (524, 4)]
 )
 def test_what_a_proxy_says_is_no_success(status, code):
     with proxy(status) as place:
         assert main(["put", "colour", "red", "--servers", place]) == 4
-        if status != 503:  # for which it waits
-            assert main(["watch", "--servers", place]) == code
+        assert main(["get", "colour", "--servers", place, "--timeout", "0.05"]) == code
 
 
 @pytest.mark.parametrize("status", [200, 307, 404, 408, 413, 429, 502, 503, 504, 524])
@@ -197,7 +196,7 @@ def test_a_watch_waits_for_the_member_that_knew_its_token(capsys):
     with proxy(401, 401, 401, 400, body=REFUSAL) as old:
         with proxy(200, body=event) as new:
             options = make_parser().parse_args(["watch", "--servers", f"{new},{old}"])
-            events = Servers(options).follow("/v1/watch")
+            events = Cluster(options).follow("/v1/watch")
             assert next(events)["index"] == 7
         with pytest.raises(End, match="it says no"):  # the 400: each 401 was asked again
             next(events)

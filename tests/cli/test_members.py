@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pyraft.cli import http, main
+from pyraft.cli import cluster, main
 from pyraft.server import Server
 from tests.integration.clusters import config, eventually
 from tests.ports import free_ports
@@ -33,7 +33,7 @@ def pair(tmp_path, capsys):
 def test_an_address_at_which_another_member_answers_is_named(pair, monkeypatch):
     """The leader tries for ten election timeouts, and a command's usual patience may end before."""
     _, members, change = pair
-    monkeypatch.setattr(http, "DEFAULT_SECONDS", 0.5)
+    monkeypatch.setattr(cluster, "DEFAULT_SECONDS", 0.5)
     address = members["n2"].replace("127.0.0.1", "localhost")
     said = change("add", "n3", address, code=3)
     assert f"n2 answers at {address}, where n3 should be" in said

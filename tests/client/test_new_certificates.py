@@ -6,7 +6,7 @@ import pytest
 
 from pyraft import Client, NotAppliedError
 from pyraft.cli import main
-from pyraft.cli.certificates import tls_contexts
+from pyraft.cli.cluster import tls_contexts
 from pyraft.cli.ending import End
 from pyraft.cli.main import make_parser
 from pyraft.server import renewal
@@ -108,7 +108,8 @@ def test_the_file_that_cannot_be_used_is_named(homes):
             command_context(first, **other)
 
 
-def test_a_command_that_runs_for_months_takes_its_new_certificates(homes):
+def test_a_command_that_runs_for_months_takes_its_new_certificates(homes, monkeypatch):
+    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.0)
     home, put = homes
     live = home / "live"
     files = ["--ca", live / "ca.pem", "--certificate", live / "cert.pem", "--key", live / "key.pem"]
