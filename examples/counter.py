@@ -1,4 +1,7 @@
-"""Three servers in one process agree on a counter.   python examples/counter.py"""
+"""Replicate a counter across three servers in one process, and partition the leader.
+
+Run: python examples/counter.py
+"""
 
 import logging
 import time
@@ -23,20 +26,20 @@ class Counter(FSM):
         self.value = int(source.read())
 
 
-def leader_of(rafts):
+def wait_for_leader(rafts):
     while not any(raft.state is RaftState.LEADER for raft in rafts):
         time.sleep(0.01)
     return next(raft for raft in rafts if raft.state is RaftState.LEADER)
 
 
-logging.getLogger("pyraft").setLevel(logging.ERROR)  # what it warns of, we do on purpose
-network = InmemNetwork()  # instead of real addresses, so that it can be cut
+logging.getLogger("pyraft").setLevel(logging.ERROR)  # hide the warnings that the partition causes
+network = InmemNetwork()  # an in-memory network, which can be partitioned
 config = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3)
-counters = {name: Counter() for name in ("ann", "bob", "cyd")}
-folder = TemporaryDirectory()
+counters = {name: Counter() for name in ("n1", "n2", "n3")}
+data_dir = TemporaryDirectory()
 rafts = [
     Raft.open(
-        f"{folder.name}/{name}",
+        f"{data_dir.name}/{name}",
         id=name,
         fsm=counter,
         bootstrap={member: member for member in counters},
@@ -48,26 +51,26 @@ rafts = [
 for raft in rafts:
     raft.start()
 
-first = leader_of(rafts)
-name = first.status().id
+old_leader = wait_for_leader(rafts)
+name = old_leader.status().id
 print("leader:", name)
-print("counter:", first.apply(b"5").result(timeout=5))
+print("counter:", old_leader.apply(b"5").result(timeout=5))
 
 network.partition([name])
-print("cut off:", name)
-unheard = first.apply(b"1000")  # it cannot know yet that nobody hears it
-second = leader_of([raft for raft in rafts if raft is not first])
-print("next leader:", second.leader_id)
-print("counter:", second.apply(b"2").result(timeout=5))
+print("partitioned:", name)
+isolated_write = old_leader.apply(b"1000")  # the old leader does not know yet that it has lost quorum
+new_leader = wait_for_leader([raft for raft in rafts if raft is not old_leader])
+print("new leader:", new_leader.leader_id)
+print("counter:", new_leader.apply(b"2").result(timeout=5))
 try:
-    print("counter:", unheard.result(timeout=5))
+    print("counter:", isolated_write.result(timeout=5))
 except OutcomeUnknownError as error:
-    print(f"what {name} was told alone:", type(error).__name__)
+    print(f"write sent to {name} during the partition:", type(error).__name__)
 
 network.heal()
 for raft in rafts:
-    raft.wait_applied(second.barrier().result(timeout=5), timeout=5)
-print("everywhere:", {name: counter.value for name, counter in counters.items()})
+    raft.wait_applied(new_leader.barrier().result(timeout=5), timeout=5)
+print("all servers:", {name: counter.value for name, counter in counters.items()})
 for raft in rafts:
     raft.shutdown().result()
-folder.cleanup()
+data_dir.cleanup()

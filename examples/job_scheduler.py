@@ -1,7 +1,6 @@
-"""Jobs that are done although workers and servers die.   python examples/job_scheduler.py
+"""Process a job queue while servers stop and a worker is killed.
 
-It runs three servers, later five, and two workers, each a process of its own: the same program with "work", a name,
-and where the servers are.  One worker is killed at its job, and the other one takes it over.
+Run: python examples/job_scheduler.py
 """
 
 import os
@@ -17,63 +16,63 @@ from pyraft import Client, RaftError
 from pyraft.server import Server
 
 PAGES = 20
-LEASE = 3.0  # seconds: a worker that is silent for so long loses its job and the printer
+SESSION_TTL = 3.0  # seconds without a keepalive after which a worker loses its job and its lock
 
 
 def work(name: str, servers: str) -> None:
-    """Do one job after the other.  SIGTERM, or the end of who started us, ends it once the job at hand is done."""
-    parent, is_over = os.getppid(), threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: is_over.set())
-    with Client(servers, ttl=LEASE) as client:
-        while not is_over.is_set() and os.getppid() == parent:
+    """Process jobs until SIGTERM arrives or the parent process exits. The current job is finished first."""
+    parent, stopping = os.getppid(), threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
+    with Client(servers, ttl=SESSION_TTL) as client:
+        while not stopping.is_set() and os.getppid() == parent:
             try:
-                print_a_page(client, name)
-            except RaftError as error:  # the job is back in its place, or goes there with our lease
-                print(f"{name} goes on after: {error}", file=sys.stderr)
+                print_next_page(client, name)
+            except RaftError as error:  # the job was requeued, or will be when the session expires
+                print(f"{name} failed to process a job, continuing: {error}", file=sys.stderr)
 
 
-def print_a_page(client: Client, name: str) -> None:
+def print_next_page(client: Client, name: str) -> None:
     job = client.queue("jobs").take(timeout=0.2).result()
     if job is None:
         return
     with job, client.lock("printer", note=name.encode()) as printer:
         page = f"printed/{job.item.decode()}"
         if job.attempt > 1 and client.get(page).result():
-            return  # whoever had the job before had printed, and could not say so any more
-        time.sleep(0.05)  # here it would print
-        printer.check()  # nobody else has the printer
+            return  # the previous worker printed the page but failed before acknowledging the job
+        time.sleep(0.05)  # stands in for the real work
+        printer.check()  # raises if the lock was lost
         client.add(page).result()
 
 
 def main(port: int) -> None:
     members = {f"n{number}": f"127.0.0.1:{port + number}" for number in range(1, 6)}
-    founders = {id: members[id] for id in ("n1", "n2", "n3")}
-    with TemporaryDirectory() as folder, ExitStack() as stack:
+    initial = {id: members[id] for id in ("n1", "n2", "n3")}
+    with TemporaryDirectory() as data_dir, ExitStack() as stack:
 
         def serve(id: str) -> Server:
-            how = {"bootstrap": founders} if id in founders else {"join": members["n1"]}
-            server = Server(f"{folder}/{id}", id=id, address=members[id], clients="127.0.0.1:0", **how)
+            options = {"bootstrap": initial} if id in initial else {"join": members["n1"]}
+            server = Server(f"{data_dir}/{id}", id=id, address=members[id], clients="127.0.0.1:0", **options)
             return stack.enter_context(server)
 
-        servers = {id: serve(id) for id in founders}
+        servers = {id: serve(id) for id in initial}
         addresses = ",".join(server.clients for server in servers.values())
         client = stack.enter_context(Client(addresses, timeout=60))
         jobs = client.queue("jobs")
 
         leader = servers["n1"].raft.wait_for_leader(timeout=30).id
         submitted = [jobs.put(b"page %02d" % number) for number in range(1, PAGES + 1)]
-        servers[leader].stop()  # what was not answered yet the client sends again, and it counts once
+        servers[leader].stop()  # the client retries pending requests, and the servers deduplicate them
         print("submitted while the leader stopped:", len({job.result() for job in submitted}), "jobs")
         servers[leader] = serve(leader)
 
         workers = {}
-        for name in ("ann", "bob"):
+        for name in ("worker-1", "worker-2"):
             workers[name] = subprocess.Popen([sys.executable, __file__, "work", name, addresses])
             stack.callback(workers[name].kill)
-        while [one.note for one in client.lock("printer").holders().result()] != [b"ann"]:
+        while [holder.note for holder in client.lock("printer").holders().result()] != [b"worker-1"]:
             time.sleep(0.01)
-        workers["ann"].kill()
-        print("ann was killed while she had the printer")
+        workers["worker-1"].kill()
+        print("killed worker-1 while it held the printer lock")
 
         servers |= {id: serve(id) for id in ("n4", "n5")}
         while len(servers["n5"].raft.status().configuration.voters) < len(members):
@@ -82,8 +81,8 @@ def main(port: int) -> None:
 
         while len(printed := client.list("printed/").result()) < PAGES:
             time.sleep(0.1)
-        workers["bob"].terminate()
-        print("bob finished his job and left with exit code", workers["bob"].wait())
+        workers["worker-2"].terminate()
+        print("worker-2 finished its job and exited with code", workers["worker-2"].wait())
         print("printed:", len(printed), "pages, each once:", {entry.value for entry in printed} == {b"1"})
 
 

@@ -1,7 +1,10 @@
-"""A key-value server on asyncio: one task for each client, and each awaits its own command.
+"""A replicated key-value server on asyncio, with one task per client connection.
 
-python examples/key_value_server.py n1     and n2 and n3, each in a terminal of its own
-nc 127.0.0.1 7011                          then: set colour blue, get colour, quit
+Start n1, n2 and n3 in separate terminals:
+
+    python examples/key_value_server.py n1
+
+Then connect with ``nc 127.0.0.1 7011`` and type ``set color blue``, ``get color`` or ``quit``.
 """
 
 import argparse
@@ -10,11 +13,14 @@ import signal
 
 from pyraft import FSM, NotAppliedError, NotLeaderError, OutcomeUnknownError, Raft
 
-PATIENCE = 5.0  # seconds for one command
+REQUEST_TIMEOUT = 5.0  # seconds per request
 
 
 class Table(FSM):
-    """Keys and values, all of them text.  In order of insertion, so equal histories make equal snapshots."""
+    """A table of text keys and values.
+
+    Keys are kept in insertion order, so servers that apply the same commands produce identical snapshots.
+    """
 
     def __init__(self):
         self.values = {}
@@ -31,66 +37,80 @@ class Table(FSM):
         self.values = dict(line.split(" ", 1) for line in lines)
 
 
-async def answer(raft, table, clients, request):
-    """What a client is told.  The errors of a command say what a client may do next, so they decide its words."""
+async def handle_request(raft, table, clients, request):
+    """Execute one request and return the response line.
+
+    The exception type determines whether the client should redirect, retry, or treat the outcome as unknown.
+    """
     try:
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(REQUEST_TIMEOUT):
             match request.split(maxsplit=2):
                 case ["set", key, value]:
                     await raft.apply(f"{key} {value}".encode())
                     return "ok"
                 case ["get", key]:
-                    await raft.read_index(timeout=PATIENCE)  # on any server: what is read next is not stale
+                    await raft.read_index(
+                        timeout=REQUEST_TIMEOUT
+                    )  # makes the read linearizable, on any server
                     return table.values.get(key, "")
                 case _:
-                    return "what? set KEY VALUE, get KEY or quit"
+                    return "usage: set KEY VALUE, get KEY or quit"
     except NotLeaderError as error:
-        return f"ask {clients[error.leader_id]}" if error.leader_id in clients else "again: nobody leads yet"
+        return (
+            f"redirect {clients[error.leader_id]}"
+            if error.leader_id in clients
+            else "retry: no leader has been elected yet"
+        )
     except NotAppliedError as error:
-        return f"again: {error}"
+        return f"retry: {error}"
     except (OutcomeUnknownError, TimeoutError) as error:
-        return f"unknown: {error or f'not done within {PATIENCE:g} s'}"
+        return f"unknown: {str(error) or f'timed out after {REQUEST_TIMEOUT:g} s'}"
 
 
 async def serve(raft, table, clients, host, port):
     """Serve clients until SIGINT or SIGTERM."""
 
-    async def talk(reader, writer):
+    async def handle_connection(reader, writer):
         try:
             async for line in reader:
                 request = line.decode(errors="replace").strip()
                 if request == "quit":
                     break
-                writer.write(f"{await answer(raft, table, clients, request)}\n".encode())
+                writer.write(f"{await handle_request(raft, table, clients, request)}\n".encode())
                 await writer.drain()
         except (ConnectionError, ValueError):
-            pass  # the client has gone, or sent a line without end; its last command goes on without it
+            pass  # The client disconnected or sent an overlong line. Its last command may still be applied.
         finally:
             writer.close()
 
-    end = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, end.set)
-    server = await asyncio.start_server(talk, host, port)
-    print(f"{host}:{port} serves clients", flush=True)
-    await end.wait()
+    stop = asyncio.Event()
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signum, stop.set)
+    server = await asyncio.start_server(handle_connection, host, port)
+    print(f"serving clients on {host}:{port}", flush=True)
+    await stop.wait()
     server.close()
 
 
 def main():
-    parser = argparse.ArgumentParser(description="one of three servers")
+    parser = argparse.ArgumentParser(description="Run one server of a three-server cluster.")
     parser.add_argument("id", choices=["n1", "n2", "n3"])
-    parser.add_argument("--port", type=int, default=7001, help="of n1; the others and the clients' follow")
-    parser.add_argument("--data", default="data", help="folder for the servers' logs")
+    parser.add_argument(
+        "--port",
+        type=int,
+        default=7001,
+        help="Raft port of n1; n2 and n3 use the next two, and the client ports are 10 higher",
+    )
+    parser.add_argument("--data", default="data", help="parent of the servers' data directories")
     options = parser.parse_args()
 
-    members = {f"n{number + 1}": f"127.0.0.1:{options.port + number}" for number in range(3)}
-    clients = {f"n{number + 1}": f"127.0.0.1:{options.port + 10 + number}" for number in range(3)}
+    members = {f"n{i + 1}": f"127.0.0.1:{options.port + i}" for i in range(3)}
+    clients = {f"n{i + 1}": f"127.0.0.1:{options.port + 10 + i}" for i in range(3)}
     host, port = clients[options.id].split(":")
     table = Table()
-    # Raft.open and shutdown block, so they stand outside of the loop.
-    folder, address = f"{options.data}/{options.id}", members[options.id]
-    with Raft.open(folder, id=options.id, address=address, fsm=table, bootstrap=members) as raft:
+    # Opening and shutting down a Raft server block, so both happen outside the event loop.
+    data_dir, address = f"{options.data}/{options.id}", members[options.id]
+    with Raft.open(data_dir, id=options.id, address=address, fsm=table, bootstrap=members) as raft:
         asyncio.run(serve(raft, table, clients, host, int(port)))
 
 

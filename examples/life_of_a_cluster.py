@@ -1,4 +1,7 @@
-"""A cluster grows, takes a snapshot, and changes hands.   python examples/life_of_a_cluster.py"""
+"""Take a snapshot, add two servers, transfer leadership and remove a server, all in one process.
+
+Run: python examples/life_of_a_cluster.py
+"""
 
 import logging
 from tempfile import TemporaryDirectory
@@ -23,14 +26,14 @@ class Guestbook(FSM):
 
 
 def start(name, bootstrap=None):
-    """A server with an empty directory.  Without ``bootstrap`` it waits to be added to a cluster."""
+    """Start a server with an empty data directory. Without ``bootstrap``, it waits to be added to a cluster."""
     books[name] = Guestbook()
     raft = Raft.open(
-        f"{folder.name}/{name}",
+        f"{data_dir.name}/{name}",
         id=name,
         fsm=books[name],
         bootstrap=bootstrap,
-        transport=InmemTransport(network, name),  # instead of a real address
+        transport=InmemTransport(network, name),  # in memory instead of TCP
         config=Config(leader_lease_timeout=1.0, trailing_logs=0),
     )
     raft.start()
@@ -38,42 +41,45 @@ def start(name, bootstrap=None):
 
 
 def read(name):
-    """What has been written until now, by whomever: any server may be asked."""
+    """Perform a linearizable read on the named server, which does not have to be the leader."""
     rafts[name].read_index(timeout=30).result()
     return books[name].names
 
 
 logging.getLogger("pyraft").setLevel(logging.ERROR)
-network, folder = InmemNetwork(), TemporaryDirectory()
+network, data_dir = InmemNetwork(), TemporaryDirectory()
 books: dict[str, Guestbook] = {}
-rafts = {"ann": start("ann", bootstrap={"ann": "ann"})}
-ann = rafts["ann"]
-ann.wait_for_leader(timeout=30)
+rafts = {"n1": start("n1", bootstrap={"n1": "n1"})}
+n1 = rafts["n1"]
+n1.wait_for_leader(timeout=30)
 for name in ("Ada", "Bo", "Cy"):
-    ann.apply(name.encode()).result(timeout=30)
-print("ann is alone and has:", *read("ann"))
+    n1.apply(name.encode()).result(timeout=30)
+print("read from n1, the only server:", *read("n1"))
 
-taken = ann.snapshot()
-meta = taken.result(timeout=30)
-with taken.open() as reader:
-    print(f"a snapshot of {meta.size} bytes stands for the log up to entry {meta.index}:", reader.read())
+snapshot = n1.snapshot()
+meta = snapshot.result(timeout=30)
+with snapshot.open() as reader:
+    print(f"snapshot of {meta.size} bytes, up to log index {meta.index}:", reader.read())
 
-for newcomer in ("bob", "cyd"):
-    rafts[newcomer] = start(newcomer)
-    ann.add_voter(newcomer, newcomer, timeout=30).result()
-members = ann.get_configuration().configuration.servers
-print("now there are:", *(server.id for server in members))
-print(f"bob began with the snapshot of entry {rafts['bob'].status().snapshot_index} and has:", *read("bob"))
+for name in ("n2", "n3"):
+    rafts[name] = start(name)
+    n1.add_voter(name, name, timeout=30).result()
+members = n1.get_configuration().configuration.servers
+print("members after adding two voters:", *(server.id for server in members))
+print(
+    f"read from n2, which installed the snapshot at index {rafts['n2'].status().snapshot_index}:",
+    *read("n2"),
+)
 
-ann.leadership_transfer("bob").result(timeout=30)
-bob = rafts["bob"]
-print("ann hands over to bob, who leads:", bob.state is RaftState.LEADER)
-print("number of names, from the next write:", bob.apply(b"Di").result(timeout=30))
-print("cyd is asked at once and has:", *read("cyd"))
+n1.leadership_transfer("n2").result(timeout=30)
+n2 = rafts["n2"]
+print("n2 is the leader after the transfer:", n2.state is RaftState.LEADER)
+print("number of names after the next write:", n2.apply(b"Di").result(timeout=30))
+print("read from the follower n3:", *read("n3"))
 
-bob.remove_server("ann", timeout=30).result()
-members = bob.get_configuration().configuration.servers
-print("ann leaves:", *(server.id for server in members))
+n2.remove_server("n1", timeout=30).result()
+members = n2.get_configuration().configuration.servers
+print("members after removing n1:", *(server.id for server in members))
 for raft in rafts.values():
     raft.shutdown().result()
-folder.cleanup()
+data_dir.cleanup()

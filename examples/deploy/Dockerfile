@@ -1,4 +1,4 @@
-# In the top folder of the project:  docker build -t pyraft:0.1.0 -f examples/deploy/Dockerfile .
+# Build from the project root: docker build -t pyraft:0.1.0 -f examples/deploy/Dockerfile .
 FROM python:3.13-slim AS build
 COPY pyproject.toml setup.cfg README.md LICENSE /src/
 COPY pyraft /src/pyraft
@@ -11,7 +11,7 @@ ENV PATH=/opt/pyraft/bin:$PATH
 RUN useradd --uid 10001 --no-create-home pyraft
 RUN install -d -m 700 -o 10001 -g 10001 /var/lib/pyraft
 USER 10001
-# Without a volume the data is gone with the container, and the member has to be brought back from the others.
+# Without a volume, the data is lost with the container and the member must recover it from the others.
 VOLUME /var/lib/pyraft
 EXPOSE 7000 7100
 ENTRYPOINT ["pyraft"]

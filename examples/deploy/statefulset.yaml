@@ -1,6 +1,6 @@
-# Three members of a replicated store.  Before it, once:
-#   kubectl create secret generic pyraft --from-file=tokens        a line for each client: name rights sha256
-# Members keep their names and volumes; their addresses are new at each start, so they know each other by name.
+# A three-member pyraft cluster. First create the token file, with one "name permission sha256" line per client:
+#   kubectl create secret generic pyraft --from-file=tokens
+# Pods keep their names and volumes but not their IP addresses, so members address each other by DNS name.
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,14 +8,14 @@ metadata:
   labels: {app: pyraft}
 spec:
   clusterIP: None
-  # Members look for each other before any of them is ready: without this, none ever would be.
+  # Members must resolve each other before they are ready, or the cluster could never bootstrap.
   publishNotReadyAddresses: true
   selector: {app: pyraft}
   ports:
     - {name: members, port: 7000}
     - {name: clients, port: 7100}
 ---
-# For clients: only members that can answer now.
+# The service for clients, which routes only to ready members.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,7 +35,7 @@ spec:
   selector:
     matchLabels: {app: pyraft}
 ---
-# Whoever reaches the members' port can change everything.
+# Access to the Raft port gives full control of the cluster, so restrict it to the members.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -61,7 +61,7 @@ metadata:
 spec:
   serviceName: pyraft
   replicas: 3
-  # All at once: a new cluster begins when all its members are there, so the first one is not ready before the last.
+  # Start all pods at once. A new cluster bootstraps only when all initial members are running.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: pyraft}
@@ -100,16 +100,16 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: DOMAIN
               value: pyraft.$(NAMESPACE).svc.cluster.local
-            # The first members.  Leave it as it is when there are more: those join.
+            # The initial members. Do not change this when scaling up: additional pods use --join.
             - name: MEMBERS
               value: "pyraft-0=pyraft-0.$(DOMAIN):7000,pyraft-1=pyraft-1.$(DOMAIN):7000,pyraft-2=pyraft-2.$(DOMAIN):7000"
-            # So that `kubectl exec pyraft-0 -- pyraft status` finds them.
+            # Lets `kubectl exec pyraft-0 -- pyraft status` find the cluster.
             - name: PYRAFT_SERVERS
               value: $(POD_NAME).$(DOMAIN):7100
           ports:
             - {name: members, containerPort: 7000}
             - {name: clients, containerPort: 7100}
-          # Reading a large state takes its time, and clients are answered only afterwards.
+          # Loading a large state can take minutes, and the server responds only afterward.
           startupProbe:
             httpGet: {path: /v1/health, port: clients}
             periodSeconds: 5
@@ -134,7 +134,7 @@ spec:
       volumes:
         - name: tokens
           secret: {secretName: pyraft}
-  # They outlive the StatefulSet.  Remove them before another cluster gets this name.
+  # The claims outlive the StatefulSet. Delete them before creating another cluster with the same name.
   volumeClaimTemplates:
     - metadata:
         name: data

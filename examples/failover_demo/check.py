@@ -1,7 +1,7 @@
-"""Compares what the clients were told with what the servers hold.
+"""Verify the servers' data against the results that the clients received.
 
-Two witnesses, and each must agree with the clients and with the other: what the running servers
-answered, and what their logs hold on disk after they ended.
+There are two sources: the state that each running server reports, and the logs on disk after shutdown. Both
+must agree with the clients and with each other.
 """
 
 from __future__ import annotations
@@ -18,73 +18,76 @@ _READ_BYTES = 1 << 20
 
 
 @dataclass
-class Verdict:
-    """What is wrong; nothing, one hopes."""
+class CheckResult:
+    """The problems that the checks found. All fields are empty after a correct run."""
 
     lost: set[str] = field(default_factory=set)
-    doubled: set[str] = field(default_factory=set)
+    duplicated: set[str] = field(default_factory=set)
     other: list[str] = field(default_factory=list)
 
     def problems(self) -> list[str]:
         found = []
         if self.lost:
-            found.append(f"acknowledged and lost: {_some(self.lost)}")
-        if self.doubled:
-            found.append(f"applied more than once: {_some(self.doubled)}")
+            found.append(f"acknowledged but lost: {_summarize(self.lost)}")
+        if self.duplicated:
+            found.append(f"applied more than once: {_summarize(self.duplicated)}")
         return found + self.other
 
 
 def check_states(
     acknowledged: AbstractSet[str], unknown: AbstractSet[str], states: Mapping[str, Sequence[Entry]]
-) -> Verdict:
-    """Judge what each server answered, asked alone.
+) -> CheckResult:
+    """Check each server's state against the clients' records and against the other servers.
 
     Args:
-        acknowledged: every write that a client was told is done.
-        unknown: every write whose outcome the client does not know; it may be there, once.
-        states: all keys; the value says how often that write was applied, the revision where in the log.
+        acknowledged: The writes that were acknowledged to a client.
+        unknown: The writes with an unknown outcome. Each may have been applied at most once.
+        states: All entries of each server. An entry's value is the number of times that the write was
+            applied, and its revision is the log index of the write.
     """
-    verdict = Verdict()
+    result = CheckResult()
     first, *others = states.items()
     for name, entries in states.items():
         applied = {entry.key for entry in entries}
-        verdict.lost |= acknowledged - applied
-        verdict.doubled |= {entry.key for entry in entries if entry.value != b"1"}
-        if strangers := applied - acknowledged - unknown:
-            verdict.other.append(f"{name} applied what nobody sent or what was refused: {_some(strangers)}")
+        result.lost |= acknowledged - applied
+        result.duplicated |= {entry.key for entry in entries if entry.value != b"1"}
+        if unexpected := applied - acknowledged - unknown:
+            result.other.append(
+                f"{name} applied writes that were rejected or never sent: {_summarize(unexpected)}"
+            )
     for name, entries in others:
         if differences := {*entries} ^ {*first[1]}:
             keys = {entry.key for entry in differences}
-            verdict.other.append(f"{first[0]} and {name} differ in {_some(keys)}")
-    return verdict
+            result.other.append(f"{first[0]} and {name} differ in {_summarize(keys)}")
+    return result
 
 
 def check_logs(logs: Mapping[str, Sequence[Log]], state: Sequence[Entry]) -> list[str]:
-    """What the logs on disk say otherwise than the state, or than each other.
+    """Return the differences among the logs on disk, and between the logs and ``state``.
 
-    A log may begin late, behind a snapshot; from there on it must have everything.
+    A log may have been compacted, so the comparison starts at the highest first index.
     """
     found = []
     start = max((log[0].index for log in logs.values() if log), default=1)
     first, *others = ([entry for entry in log if entry.index >= start] for log in logs.values())
     if any(log != first for log in others):
-        found.append(f"the logs of {', '.join(logs)} differ behind entry {start - 1}")
+        found.append(f"the logs of {', '.join(logs)} differ after index {start - 1}")
     data = {entry.index: entry.data for entry in first}
     missing = {
-        one.key
-        for one in state
-        if one.revision >= start and one.key.encode() not in data.get(one.revision, b"")
+        item.key
+        for item in state
+        if item.revision >= start and item.key.encode() not in data.get(item.revision, b"")
     }
     if missing:
-        found.append(f"applied, and not in the log at that place: {_some(missing)}")
+        found.append(f"applied but missing from the log at their revision: {_summarize(missing)}")
     return found
 
 
 def read_log(directory: Path, last: int) -> list[Log]:
-    """The entries up to ``last``, as far as they are there, of a server that is not running.
+    """Read the log of a stopped server, up to index ``last``.
 
     Raises:
-        StorageError: they cannot be read.
+        StorageError: If the log cannot be read.
     """
     store = LMDBStore(directory)
     try:
@@ -99,6 +102,6 @@ def read_log(directory: Path, last: int) -> list[Log]:
         store.close()
 
 
-def _some(names: AbstractSet[str]) -> str:
-    few = ", ".join(sorted(names)[:8])
-    return f"{len(names)} ({few}{', …' if len(names) > 8 else ''})"
+def _summarize(names: AbstractSet[str]) -> str:
+    sample = ", ".join(sorted(names)[:8])
+    return f"{len(names)} ({sample}{', …' if len(names) > 8 else ''})"

@@ -1,7 +1,7 @@
-"""Clients that write without pause, and remember exactly what they were told.
+"""Clients that write continuously and record the outcome of each write.
 
-Each write has a name of its own, ``client/number``, and adds 1 to the key of that name: one that
-counts twice is seen for ever.  ``pyraft.Client`` does all the rest.
+Each write increments a unique key, ``client/number``, so a write that is applied twice leaves the value 2.
+``pyraft.Client`` handles leader discovery, retries and deduplication.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from typing import NamedTuple
 
 from pyraft import Client, NotAppliedError, OutcomeUnknownError
 
-WRITE_TIMEOUT = 120.0  # seconds; far longer than any fault
+WRITE_TIMEOUT = 120.0  # seconds; much longer than any injected fault
 
 
 class Acknowledged(NamedTuple):
-    """A write that was answered; instants of ``time.monotonic``."""
+    """An acknowledged write, with timestamps from ``time.monotonic``."""
 
     name: str
     sent_at: float
-    answered_at: float
+    acknowledged_at: float
 
 
 class Writer(threading.Thread):
-    """One client: one write at a time."""
+    """A client thread that sends one write at a time."""
 
     def __init__(self, name: str, servers: str, stop: threading.Event) -> None:
         super().__init__(name=f"client-{name}", daemon=True)
@@ -35,16 +35,16 @@ class Writer(threading.Thread):
         self.failure: Exception | None = None
         self._id = name
         self._servers = servers
-        self._stop_asked = stop
+        self._stop_requested = stop
 
     def run(self) -> None:
         try:
             number = 0
             with Client(self._servers, timeout=WRITE_TIMEOUT) as client:
-                while not self._stop_asked.is_set():
+                while not self._stop_requested.is_set():
                     number += 1
                     self._write(client, f"{self._id}/{number}")
-        except Exception as error:  # the demo must not go on as if this client had nothing to say
+        except Exception as error:  # recorded so that the demo fails instead of ignoring this client
             self.failure = error
             raise
 
@@ -55,56 +55,57 @@ class Writer(threading.Thread):
         except OutcomeUnknownError:
             self.unknown.append(name)
         except NotAppliedError:
-            pass  # the check looks whether that is true
+            pass  # check_states() verifies that the write is absent
         else:
             self.acknowledged.append(Acknowledged(name, sent_at, time.monotonic()))
 
 
 class Clients:
-    """All clients, and what they know together."""
+    """The writer threads and their combined results."""
 
     def __init__(self, count: int, servers: str) -> None:
         self._stop = threading.Event()
-        self.each: Sequence[Writer] = [Writer(f"c{i}", servers, self._stop) for i in range(1, count + 1)]
+        self.writers: Sequence[Writer] = [Writer(f"c{i}", servers, self._stop) for i in range(1, count + 1)]
 
     def start(self) -> None:
-        for client in self.each:
+        for client in self.writers:
             client.start()
 
     def stop(self, wait: bool = True) -> None:
-        """Let every client finish the write that it is at."""
+        """Stop each writer after its current write."""
         self._stop.set()
-        for client in self.each:
+        for client in self.writers:
             if wait and client.ident is not None:
                 client.join()
 
     @property
     def acknowledged_count(self) -> int:
-        return sum(len(client.acknowledged) for client in self.each)
+        return sum(len(client.acknowledged) for client in self.writers)
 
     @property
     def unknown_count(self) -> int:
-        return sum(len(client.unknown) for client in self.each)
+        return sum(len(client.unknown) for client in self.writers)
 
     def acknowledged(self) -> set[str]:
-        """Every acknowledged write."""
-        return {done.name for client in self.each for done in client.acknowledged}
+        """Return the names of all acknowledged writes."""
+        return {write.name for client in self.writers for write in client.acknowledged}
 
     def unknown(self) -> set[str]:
-        """Every write of which nobody could say what became of it."""
-        return {name for client in self.each for name in client.unknown}
+        """Return the names of all writes with an unknown outcome."""
+        return {name for client in self.writers for name in client.unknown}
 
     def failures(self) -> list[str]:
-        return [f"{client.name} died of {client.failure!r}" for client in self.each if client.failure]
+        return [f"{client.name} failed with {client.failure!r}" for client in self.writers if client.failure]
 
-    def first_answer_after(self, instant: float) -> float | None:
-        """When a write that was *sent* after ``instant`` was acknowledged first.
+    def first_ack_after(self, instant: float) -> float | None:
+        """Return the time of the first acknowledgment of a write that was *sent* after ``instant``, or None.
 
-        An answer to an earlier write may have been under way already, so it proves nothing.
+        The response to an earlier write may already have been in flight, so it does not show that the cluster
+        has recovered.
         """
         found = []
-        for client in self.each:
-            position = bisect_left(client.acknowledged, instant, key=lambda done: done.sent_at)
+        for client in self.writers:
+            position = bisect_left(client.acknowledged, instant, key=lambda write: write.sent_at)
             if position < len(client.acknowledged):
-                found.append(client.acknowledged[position].answered_at)
+                found.append(client.acknowledged[position].acknowledged_at)
         return min(found, default=None)

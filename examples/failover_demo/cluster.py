@@ -1,7 +1,7 @@
-"""The server processes, ``pyraft serve``: start, kill, freeze, restart, and never leave one behind.
+"""Start, kill, freeze and restart ``pyraft serve`` processes.
 
-Each server's standard input is a pipe that only this process holds, so a server ends with us
-however we end.
+Each server runs with ``--until-eof`` and reads a pipe that only this process holds. The servers therefore
+exit with the demo, even if the demo is killed.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from typing import Any, TypeAlias
 from pyraft import Client, Entry
 
 HOST = "127.0.0.1"
-START_TIMEOUT = 60.0  # seconds from starting a process to its first answer; most need one
+START_TIMEOUT = 60.0  # seconds from process start to the first response; about one second is typical
 STOP_TIMEOUT = 30.0
 STATUS_TIMEOUT = 0.5
 READ_TIMEOUT = 60.0
 
-# Below the ports that systems give to outgoing connections (from 32768 on Linux, 49152
-# elsewhere): the port of a server that was killed must still be free when it is restarted.
+# These ports are below the ephemeral range (from 32768 on Linux, 49152 elsewhere), so an outgoing connection
+# cannot take the port of a killed server before that server restarts.
 PORTS = range(25_000, 32_000)
 
 Status: TypeAlias = dict[str, Any]
-"""What ``GET /v1/status?alone`` answers."""
+"""The response body of ``GET /v1/status?alone``."""
 
 
 class ClusterError(Exception):
-    """The servers do not do what the demo needs; the text says which and what."""
+    """A server failed to start, stop or recover as expected."""
 
 
-class Process(StrEnum):
-    """What the demo has done to a server."""
+class ProcessState(StrEnum):
+    """The state that the demo has put a server process in."""
 
     DOWN = "down"
     RUNNING = "running"
@@ -49,19 +49,19 @@ class Process(StrEnum):
 
 
 class ServerProcess:
-    """One server: its directory and ports, which it keeps, and its process, which comes and goes."""
+    """A server whose data directory and ports stay the same across restarts."""
 
     def __init__(self, name: str, folder: Path, client_port: int, members: str) -> None:
         self.name = name
         self.directory = folder / name
         self.log_path = folder / f"{name}.log"
         self.clients = f"{HOST}:{client_port}"
-        self.process = Process.DOWN
+        self.process = ProcessState.DOWN
         self._members = members
         self._popen: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start the process; it answers a little later."""
+        """Start the process without waiting for it to become ready."""
         arguments = ["--id", self.name, "--clients", self.clients, "--members", self._members, "--until-eof"]
         with self.log_path.open("ab") as log:
             self._popen = subprocess.Popen(
@@ -78,88 +78,92 @@ class ServerProcess:
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # Ctrl-C is for the demo; it ends the servers itself
+                start_new_session=True,  # Ctrl-C reaches only the demo, which stops the servers
             )
-        self.process = Process.RUNNING
+        self.process = ProcessState.RUNNING
 
     def wait_ready(self) -> None:
-        """Block until the server answers.
+        """Block until the server responds to a status request.
 
         Raises:
-            ClusterError: it ended, or does not answer in time.
+            ClusterError: If the process exits or does not respond in time.
         """
         assert self._popen is not None
         deadline = time.monotonic() + START_TIMEOUT
         while self.status() is None:
             if self._popen.poll() is not None:
-                raise ClusterError(
-                    f"{self.name} ended instead of starting: {self.log_path.read_text()[-500:]}"
-                )
+                raise ClusterError(f"{self.name} exited during startup: {self.log_path.read_text()[-500:]}")
             if time.monotonic() > deadline:
-                raise ClusterError(f"{self.name} does not answer {START_TIMEOUT:g} s after its start")
+                raise ClusterError(f"{self.name} did not respond within {START_TIMEOUT:g} s of starting")
             time.sleep(0.02)
 
     def status(self) -> Status | None:
-        """What the server thinks of itself, or None if it does not answer in time."""
+        """Return the server's own status, or None if it does not respond in time."""
         connection = HTTPConnection(self.clients, timeout=STATUS_TIMEOUT)
         try:
             connection.request("GET", "/v1/status?alone")
-            said: Status = json.load(connection.getresponse())
-            return said
+            status: Status = json.load(connection.getresponse())
+            return status
         except (OSError, HTTPException, ValueError):
             return None
         finally:
             connection.close()
 
     def entries(self) -> list[Entry]:
-        """All that this server holds, once it has applied everything that is committed."""
+        """Return all of this server's entries, once it has applied everything that is committed."""
         with Client(self.clients, follow=False, timeout=READ_TIMEOUT) as client:
             return client.list(limit=sys.maxsize).result()
 
     def kill(self) -> None:
-        """SIGKILL: no goodbye, no flush.  Returns once the process is gone."""
+        """Send SIGKILL, which allows no cleanup, and wait for the process to exit."""
         assert self._popen is not None and self._popen.stdin is not None
-        self.process = Process.DOWN
+        self.process = ProcessState.DOWN
         self._popen.kill()
         self._popen.wait()
         self._popen.stdin.close()
 
     def freeze(self) -> None:
-        """SIGSTOP: it keeps its memory and connections and does nothing.  Returns once it stands still."""
+        """Send SIGSTOP and wait until the process is paused. It keeps its memory and its connections."""
         assert self._popen is not None
-        self.process = Process.FROZEN
+        self.process = ProcessState.FROZEN
         os.kill(self._popen.pid, signal.SIGSTOP)
-        _, how = os.waitpid(self._popen.pid, os.WUNTRACED)
-        if not os.WIFSTOPPED(how):
-            raise ClusterError(f"{self.name} ended by itself (wait status {how}) when it was to be frozen")
+        _, wait_status = os.waitpid(self._popen.pid, os.WUNTRACED)
+        if not os.WIFSTOPPED(wait_status):
+            raise ClusterError(
+                f"{self.name} exited unexpectedly (wait status {wait_status}) before it was frozen"
+            )
 
     def thaw(self) -> None:
-        """SIGCONT: it goes on as if no time had passed."""
+        """Send SIGCONT to resume the process."""
         assert self._popen is not None
         os.kill(self._popen.pid, signal.SIGCONT)
-        self.process = Process.RUNNING
+        self.process = ProcessState.RUNNING
 
-    def ask_to_stop(self) -> None:
-        """End its standard input; it shuts down in order."""
+    def request_stop(self) -> None:
+        """Close the server's standard input, which starts a graceful shutdown."""
         if self._popen is not None and self._popen.stdin is not None:
             self._popen.stdin.close()
 
     def wait_stopped(self) -> int:
-        """The exit code, once it has shut down."""
+        """Wait for the process to exit and return its exit code."""
         assert self._popen is not None
         try:
             code = self._popen.wait(STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
-            raise ClusterError(f"{self.name} has not shut down within {STOP_TIMEOUT:g} s") from None
-        self.process = Process.DOWN
+            raise ClusterError(f"{self.name} did not shut down within {STOP_TIMEOUT:g} s") from None
+        self.process = ProcessState.DOWN
         return code
 
-    def ended_by_itself(self) -> bool:
-        """Whether the process is gone although nobody touched it."""
-        return self.process is Process.RUNNING and self._popen is not None and self._popen.poll() is not None
+    def exited_unexpectedly(self) -> bool:
+        """Return whether the process has exited although the demo did not stop it."""
+        return (
+            self.process is ProcessState.RUNNING
+            and self._popen is not None
+            and self._popen.poll() is not None
+        )
 
     def abort(self) -> None:
-        """End it, and have it write where each of its threads stands into its log."""
+        """Send SIGABRT, which makes the process dump the stack of each thread to its log and exit."""
         if self._popen is not None and self._popen.poll() is None:
             self._popen.send_signal(signal.SIGCONT)
             self._popen.send_signal(signal.SIGABRT)
@@ -167,17 +171,17 @@ class ServerProcess:
 
 
 class Cluster:
-    """Three servers."""
+    """A group of server processes that form one cluster."""
 
     def __init__(self, servers: Mapping[str, ServerProcess]) -> None:
         self.servers = servers
 
     @classmethod
     def start(cls, names: list[str], folder: Path, attempts: int = 3) -> Cluster:
-        """Start a server for each name below ``folder``, on ports that are free.
+        """Start one server per name on free ports, with data directories under ``folder``.
 
-        A port may be taken between finding it free and listening on it; then everything is
-        started again on other ports, in other directories.
+        Another process may take a port before the server binds it. In that case, the whole cluster is started
+        again with new ports and directories.
         """
         for attempt in range(1, attempts + 1):
             cluster = cls._on_free_ports(names, folder / f"try-{attempt}")
@@ -194,7 +198,7 @@ class Cluster:
             except BaseException:
                 cluster.close()
                 raise
-        raise AssertionError("not reached")
+        raise AssertionError("unreachable")
 
     @classmethod
     def _on_free_ports(cls, names: list[str], folder: Path) -> Cluster:
@@ -210,25 +214,25 @@ class Cluster:
 
     @property
     def clients(self) -> str:
-        """Where clients find them."""
+        """The client addresses of all servers, separated by commas."""
         return ",".join(server.clients for server in self.servers.values())
 
     def stop(self) -> list[str]:
-        """Shut every server down in order; return what went wrong."""
+        """Shut down all servers gracefully and return a message for each nonzero exit code."""
         for server in self.servers.values():
-            server.ask_to_stop()
+            server.request_stop()
         codes = {name: server.wait_stopped() for name, server in self.servers.items()}
         return [f"{name} shut down with exit code {code}" for name, code in codes.items() if code != 0]
 
     def close(self) -> None:
-        """Leave no process behind, whatever state it is in."""
+        """Kill any server process that is still alive."""
         for server in self.servers.values():
             if server._popen is not None and server._popen.poll() is None:
                 server.kill()
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of the loopback interface on which nobody listens at this moment."""
+    """Return ``count`` loopback ports that are currently unused."""
     found: list[int] = []
     for port in random.sample(PORTS, len(PORTS)):
         with socket.socket() as probe:
@@ -239,4 +243,4 @@ def free_ports(count: int) -> list[int]:
         found.append(port)
         if len(found) == count:
             return found
-    raise ClusterError(f"there are no {count} free ports from {PORTS.start} to {PORTS.stop - 1}")
+    raise ClusterError(f"failed to find {count} free ports between {PORTS.start} and {PORTS.stop - 1}")

@@ -1,11 +1,10 @@
-"""Three servers, clients that write without pause, and everything that kills servers.
+"""Kill and freeze servers while clients write, then verify that no write was lost.
 
     python examples/failover_demo/main.py
 
-Three processes of ``pyraft serve`` keep one state.  Their leader is killed three times and frozen once,
-and in the end all three are killed at the same instant.  Then the demo checks, with what the
-servers answer and with their logs on disk, that every write that was acknowledged is there
-exactly once, in the same order on all three.
+The demo starts three ``pyraft serve`` processes. It kills the leader three times, freezes it once, and
+finally kills all servers at once. It then checks the servers' states and their logs on disk: every
+acknowledged write must be present exactly once, in the same order on all servers.
 """
 
 from __future__ import annotations
@@ -19,26 +18,26 @@ import time
 from pathlib import Path
 from types import FrameType
 
-from check import Verdict, check_logs, check_states, read_log
+from check import CheckResult, check_logs, check_states, read_log
 from client import Clients
 from cluster import Cluster, ClusterError
 from faults import Faults
+from monitor import StatusMonitor
 from panel import ClusterPanel
 from screen import BOLD, GREEN, RED, Screen, styled
-from watch import Watch
 
 from pyraft import RaftError
 
 NAMES = ["n1", "n2", "n3"]
-ELECTION_TIMEOUT = 60.0  # seconds; far more than the first election takes
+ELECTION_TIMEOUT = 60.0  # seconds; much longer than the first election takes
 
 
 def main() -> int:
     options = parse_options()
-    signal.signal(signal.SIGTERM, _interrupt)  # so that it cleans up as after Ctrl-C
+    signal.signal(signal.SIGTERM, _interrupt)  # clean up in the same way as after Ctrl-C
     folder = Path(tempfile.mkdtemp(prefix="pyraft-demo-"))
     screen = Screen(options.plain)
-    began = time.monotonic()
+    started_at = time.monotonic()
     try:
         problems = run(options, screen, folder)
     except (ClusterError, RaftError, TimeoutError) as error:
@@ -49,12 +48,12 @@ def main() -> int:
     finally:
         screen.close()
     for problem in problems:
-        screen.print(styled(f"WRONG: {problem}", RED))
+        screen.print(styled(f"FAILED: {problem}", RED))
     if problems:
         logs = sorted(str(path) for path in folder.rglob("*.log"))
-        screen.print("data and logs of the servers are kept:\n  " + "\n  ".join(logs))
+        screen.print("The servers' data directories and logs were kept:\n  " + "\n  ".join(logs))
         return 1
-    screen.print(styled(f"All is well, after {time.monotonic() - began:.1f} s.", GREEN + BOLD))
+    screen.print(styled(f"All checks passed in {time.monotonic() - started_at:.1f} s.", GREEN + BOLD))
     shutil.rmtree(folder, ignore_errors=True)
     return 0
 
@@ -63,12 +62,14 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--quick", action="store_true", help="kill one leader only; a few seconds")
+    parser.add_argument("--quick", action="store_true", help="kill the leader only once; takes a few seconds")
     parser.add_argument(
-        "--seconds", type=float, help="undisturbed time before and after restarts (default 0.7)"
+        "--seconds", type=float, help="seconds without faults before and after each restart (default: 0.7)"
     )
-    parser.add_argument("--clients", type=int, default=6, help="how many write at a time (default 6)")
-    parser.add_argument("--plain", action="store_true", help="lines without colours or drawing")
+    parser.add_argument("--clients", type=int, default=6, help="number of concurrent clients (default: 6)")
+    parser.add_argument(
+        "--plain", action="store_true", help="print plain lines, without colors or a live panel"
+    )
     options = parser.parse_args()
     if options.seconds is None:
         options.seconds = 0.5 if options.quick else 0.7
@@ -76,37 +77,39 @@ def parse_options() -> argparse.Namespace:
 
 
 def run(options: argparse.Namespace, screen: Screen, folder: Path) -> list[str]:
-    """The whole demo; returns what was found wrong."""
+    """Run the demo and return the problems found."""
     screen.event("starting three servers")
     cluster = Cluster.start(NAMES, folder)
-    watch = Watch(cluster.servers, lambda name, term: screen.event(f"{name} leads term {term}", BOLD))
+    monitor = StatusMonitor(
+        cluster.servers, lambda name, term: screen.event(f"{name} is the leader of term {term}", BOLD)
+    )
     clients = Clients(options.clients, cluster.clients)
     try:
-        screen.show(ClusterPanel(cluster, watch, clients))
-        watch.start()
-        watch.wait_for_leader(ELECTION_TIMEOUT)
+        screen.show(ClusterPanel(cluster, monitor, clients))
+        monitor.start()
+        monitor.wait_for_leader(ELECTION_TIMEOUT)
         clients.start()
-        faults = Faults(cluster, watch, clients, screen.event, options.seconds)
-        disturb(faults, options.quick)
+        faults = Faults(cluster, monitor, clients, screen.event, options.seconds)
+        inject_faults(faults, options.quick)
         clients.stop()
-        screen.event("the clients have stopped; comparing")
+        screen.event("clients stopped; verifying the data")
         screen.close()
-        verdict = examine(cluster, clients)
+        result = verify(cluster, clients)
     except (ClusterError, RaftError, TimeoutError):
         for server in cluster.servers.values():
             server.abort()
         raise
     finally:
         clients.stop(wait=False)
-        watch.stop()
+        monitor.stop()
         cluster.close()
-    report(screen, clients, faults, verdict)
-    return verdict.problems() + clients.failures()
+    report(screen, clients, faults, result)
+    return result.problems() + clients.failures()
 
 
-def disturb(faults: Faults, quick: bool) -> None:
-    """The story."""
-    faults.none()
+def inject_faults(faults: Faults, quick: bool) -> None:
+    """Inject the demo's sequence of faults."""
+    faults.idle()
     faults.kill_leader()
     if quick:
         return
@@ -116,33 +119,33 @@ def disturb(faults: Faults, quick: bool) -> None:
     faults.kill_all()
 
 
-def examine(cluster: Cluster, clients: Clients) -> Verdict:
-    """Compare the clients' notes, what the servers hold and, after stopping them, their logs."""
+def verify(cluster: Cluster, clients: Clients) -> CheckResult:
+    """Check the clients' records against the servers' states, then stop the servers and check their logs."""
     states = {name: server.entries() for name, server in cluster.servers.items()}
-    verdict = check_states(clients.acknowledged(), clients.unknown(), states)
-    verdict.other += cluster.stop()
+    result = check_states(clients.acknowledged(), clients.unknown(), states)
+    result.other += cluster.stop()
     state = next(iter(states.values()))
     last = max((entry.revision for entry in state), default=0)
     logs = {name: read_log(server.directory, last) for name, server in cluster.servers.items()}
-    verdict.other += check_logs(logs, state)
-    return verdict
+    result.other += check_logs(logs, state)
+    return result
 
 
-def report(screen: Screen, clients: Clients, faults: Faults, verdict: Verdict) -> None:
-    """The closing table."""
+def report(screen: Screen, clients: Clients, faults: Faults, result: CheckResult) -> None:
+    """Print the summary table."""
     rows = [
-        ("acknowledged", f"{clients.acknowledged_count:,}", "writes that a client was told are done"),
+        ("acknowledged", f"{clients.acknowledged_count:,}", "writes confirmed to a client"),
         (
             "unknown",
             f"{clients.unknown_count:,}",
-            "writes of which a client could not learn what became of them",
+            "writes with an unknown outcome",
         ),
-        ("lost", f"{len(verdict.lost):,}", "acknowledged, and missing somewhere"),
-        ("doubled", f"{len(verdict.doubled):,}", "applied more than once"),
+        ("lost", f"{len(result.lost):,}", "acknowledged but missing on a server"),
+        ("duplicated", f"{len(result.duplicated):,}", "applied more than once"),
     ]
     screen.print()
-    for what, count, meaning in rows:
-        screen.print(f"  {what:14}{count:>8}   {meaning}")
+    for label, count, meaning in rows:
+        screen.print(f"  {label:14}{count:>8}   {meaning}")
     screen.print("\n  unavailable")
     for outage in faults.outages:
         screen.print(f"  {outage.seconds:20.2f} s {outage.fault}")

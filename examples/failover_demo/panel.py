@@ -1,4 +1,4 @@
-"""What the demo shows while it runs: who leads, and how the writes get on."""
+"""The live panel, which shows each server's role and the write throughput."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ import time
 from collections import deque
 
 from client import Clients
-from cluster import Cluster, Process
+from cluster import Cluster, ProcessState
+from monitor import StatusMonitor
 from screen import BOLD, DIM, GREEN, RED, YELLOW, styled
-from watch import Watch
 
 _BARS = "▁▂▃▄▅▆▇█"
-_SLOT = 0.25  # seconds that one bar stands for
+_SLOT = 0.25  # seconds per bar
 _SLOTS = 60
 
 
 class ClusterPanel:
-    """Three servers and a curve of the writes."""
+    """One status line per server, followed by a throughput sparkline."""
 
-    def __init__(self, cluster: Cluster, watch: Watch, clients: Clients) -> None:
+    def __init__(self, cluster: Cluster, monitor: StatusMonitor, clients: Clients) -> None:
         self._cluster = cluster
-        self._watch = watch
+        self._monitor = monitor
         self._clients = clients
         self._samples: deque[tuple[float, int]] = deque([(time.monotonic(), 0)], maxlen=1000)
 
@@ -31,35 +31,35 @@ class ClusterPanel:
             *(self._server_line(name) for name in self._cluster.servers),
             f"acknowledged {styled(f'{self._clients.acknowledged_count:,}', BOLD)}   "
             f"unknown {self._clients.unknown_count}   {self._per_second():,.0f} writes/s",
-            self._curve(),
+            self._sparkline(),
         ]
 
     def line(self) -> str:
         self._sample()
-        leader = self._watch.leader()
+        leader = self._monitor.leader()
         return (
             f"acknowledged={self._clients.acknowledged_count} unknown={self._clients.unknown_count} "
             f"writes/s={self._per_second():.0f} leader={leader[0] if leader else 'none'}"
         )
 
     def _server_line(self, name: str) -> str:
-        said = self._watch.status(name)
+        status = self._monitor.status(name)
         match self._cluster.servers[name].process:
-            case Process.DOWN:
+            case ProcessState.DOWN:
                 return f"{name}  {styled('down', RED)}"
-            case Process.FROZEN:
+            case ProcessState.FROZEN:
                 return f"{name}  {styled('frozen', YELLOW)}"
-        if said is None:
+        if status is None:
             return f"{name}  {styled('starting', DIM)}"
-        style = GREEN + BOLD if said["role"] == "leader" else ""
-        role = f"{said['role']:9}"
-        return f"{name}  {styled(role, style)}  term {said['term']:<4} applied {said['applied_index']:,}"
+        style = GREEN + BOLD if status["role"] == "leader" else ""
+        role = f"{status['role']:9}"
+        return f"{name}  {styled(role, style)}  term {status['term']:<4} applied {status['applied_index']:,}"
 
     def _sample(self) -> None:
         self._samples.append((time.monotonic(), self._clients.acknowledged_count))
 
     def _count_at(self, instant: float) -> float:
-        """Writes acknowledged until ``instant``, between two samples by proportion."""
+        """Return the number of writes acknowledged by ``instant``, interpolating between samples."""
         before_at, before = self._samples[0]
         for at, count in self._samples:
             if at >= instant:
@@ -69,13 +69,13 @@ class ClusterPanel:
         return before
 
     def _per_second(self) -> float:
-        """Over the last two seconds, or since the first sample."""
+        """Return the write rate over the last two seconds, or since the first sample if that is more recent."""
         now, count = self._samples[-1]
         since = max(now - 2.0, self._samples[0][0])
         return (count - self._count_at(since)) / (now - since) if now > since else 0.0
 
-    def _curve(self) -> str:
-        """Writes per slot over the last seconds, as high as the best of them allows."""
+    def _sparkline(self) -> str:
+        """Return a sparkline of the recent writes per slot, scaled to the highest value."""
         now = self._samples[-1][0]
         counts = [self._count_at(now - _SLOT * slot) for slot in range(_SLOTS, -1, -1)]
         rates = [after - before for before, after in itertools.pairwise(counts)]

@@ -1,7 +1,7 @@
-"""Where the demo writes: a panel that is drawn again and again, or plain lines.
+"""Terminal output for the demo.
 
-On a terminal the panel stays at the bottom and events scroll away above it.  Elsewhere, with
-``--plain`` and with NO_COLOR set there are only lines, without control codes.
+On a terminal, a live panel stays at the bottom and events scroll above it. With ``--plain``, with NO_COLOR
+set, or when the output is redirected, the demo prints plain lines without control codes.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ import threading
 import time
 from typing import Protocol
 
-REDRAW_EVERY = 0.2  # seconds
-LINE_EVERY = 2.0
+REDRAW_INTERVAL = 0.2  # seconds
+LINE_INTERVAL = 2.0
 
 BOLD, DIM, RED, GREEN, YELLOW = "\x1b[1m", "\x1b[2m", "\x1b[31m", "\x1b[32m", "\x1b[33m"
 _RESET = "\x1b[0m"
@@ -24,38 +24,38 @@ _STYLE = re.compile(r"\x1b\[\d+m")
 
 
 class Panel(Protocol):
-    """What there is to show at any moment."""
+    """The content of the live panel."""
 
     def lines(self) -> list[str]:
-        """For a terminal; may hold the styles above."""
+        """Return the lines to draw on a terminal. They may contain style codes."""
         ...
 
     def line(self) -> str:
-        """The same in one plain line."""
+        """Return a one-line summary for plain output."""
         ...
 
 
 class Screen:
-    """Any thread may write; whole lines never mix."""
+    """A thread-safe writer that never interleaves lines."""
 
     def __init__(self, plain: bool) -> None:
-        self.is_drawn = not plain and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-        self.is_drawn = self.is_drawn and not os.environ.get("NO_COLOR")
-        self._began = time.monotonic()
+        self.is_interactive = not plain and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
+        self.is_interactive = self.is_interactive and not os.environ.get("NO_COLOR")
+        self._started_at = time.monotonic()
         self._panel: Panel | None = None
         self._drawn_lines = 0
         self._lock = threading.Lock()
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._keep_drawing, daemon=True)
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._draw_loop, daemon=True)
 
     def show(self, panel: Panel) -> None:
-        """Begin to draw ``panel``."""
+        """Start drawing ``panel``."""
         self._panel = panel
         self._thread.start()
 
     def close(self) -> None:
-        """Stop drawing; what was drawn last stays."""
-        self._over.set()
+        """Stop drawing and leave the last frame on the screen."""
+        self._stopped.set()
         if self._thread.ident is not None:
             self._thread.join()
         with self._lock:
@@ -65,32 +65,32 @@ class Screen:
                 self._drawn_lines = 0
 
     def event(self, text: str, style: str = "") -> None:
-        """Say that something happened, with the seconds since the beginning."""
-        self.print(f"{time.monotonic() - self._began:5.1f} s  {styled(text, style)}")
+        """Print an event, prefixed with the seconds since the demo started."""
+        self.print(f"{time.monotonic() - self._started_at:5.1f} s  {styled(text, style)}")
 
     def print(self, text: str = "") -> None:
-        """Write lines above the panel."""
+        """Print text above the panel."""
         with self._lock:
-            text = text if self.is_drawn else _STYLE.sub("", text)
-            self._write(self._erased() + text + "\n" + self._drawn())
+            text = text if self.is_interactive else _STYLE.sub("", text)
+            self._write(self._erase_codes() + text + "\n" + self._render_panel())
 
-    def _keep_drawing(self) -> None:
-        while not self._over.wait(REDRAW_EVERY if self.is_drawn else LINE_EVERY):
-            if not self.is_drawn:
+    def _draw_loop(self) -> None:
+        while not self._stopped.wait(REDRAW_INTERVAL if self.is_interactive else LINE_INTERVAL):
+            if not self.is_interactive:
                 assert self._panel is not None
                 self.event(self._panel.line())
                 continue
             with self._lock:
-                self._write(self._erased() + self._drawn())
+                self._write(self._erase_codes() + self._render_panel())
 
-    def _erased(self) -> str:
+    def _erase_codes(self) -> str:
         return f"\x1b[{self._drawn_lines}F\x1b[J" if self._drawn_lines else ""
 
-    def _drawn(self) -> str:
-        if self._panel is None or not self.is_drawn:
+    def _render_panel(self) -> str:
+        if self._panel is None or not self.is_interactive:
             return ""
         width = shutil.get_terminal_size().columns
-        lines = ["", *(_clipped(line, width) for line in self._panel.lines())]
+        lines = ["", *(_truncate(line, width) for line in self._panel.lines())]
         self._drawn_lines = len(lines)
         return _HIDE_CURSOR + "\n".join(lines) + "\n"
 
@@ -103,7 +103,9 @@ def styled(text: str, style: str) -> str:
     return f"{style}{text}{_RESET}" if style else text
 
 
-def _clipped(line: str, width: int) -> str:
-    """At most ``width`` characters: a line that wraps would spoil the count of lines to erase."""
+def _truncate(line: str, width: int) -> str:
+    """Truncate ``line`` to ``width`` characters. A wrapped line would make the number of lines to erase
+    wrong.
+    """
     plain = _STYLE.sub("", line)
     return line if len(plain) <= width else plain[:width]

@@ -1,4 +1,4 @@
-"""Lets the tests import what is beside them, however pytest was told to import."""
+"""Make the modules in this directory importable in every pytest import mode."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A lock service: named locks with leases, and a token that fences off whoever lost one."""
+"""A lock service with named locks, leases and fencing tokens."""
 
 import json
 
@@ -6,50 +6,54 @@ from pyraft import FSM
 
 
 def acquire(lock, owner, lease):
-    """The command that takes ``lock`` for ``lease`` seconds; answered with a token, or None if it is taken."""
-    return json.dumps({"do": "acquire", "lock": lock, "owner": owner, "lease": lease}).encode()
+    """Return a command that acquires ``lock`` for ``lease`` seconds.
+
+    The command's result is a fencing token, or None if the lock is already held.
+    """
+    return json.dumps({"op": "acquire", "lock": lock, "owner": owner, "lease": lease}).encode()
 
 
 def release(lock, owner):
-    """The command that gives ``lock`` back; answered with whether ``owner`` had it."""
-    return json.dumps({"do": "release", "lock": lock, "owner": owner}).encode()
+    """Return a command that releases ``lock``. The command's result is whether ``owner`` held the lock."""
+    return json.dumps({"op": "release", "lock": lock, "owner": owner}).encode()
 
 
 class Locks(FSM):
-    """What is left when the bugs of first_tries.py are gone.
+    """The correct state machine, without the bugs in buggy_locks.py.
 
-    Every lock comes with a token greater than all before.  Whatever the lock protects refuses
-    tokens smaller than one it has seen, so that an owner whose lease ran out does no harm.
+    Each grant carries a fencing token that is higher than all earlier ones. The protected resource rejects
+    any token lower than the highest it has seen, so an owner whose lease has expired can do no harm.
     """
 
     def __init__(self):
-        self.held = {}  # lock -> [owner, token, the second at which the lease ends]
+        self.held = {}  # lock -> [owner, token, expiry time in seconds]
         self.tokens = 0
         self.now = 0.0
 
     @staticmethod
     def draw_command(rng):
-        """What clients of a simulation ask for."""
-        lock, owner = rng.choice(["door", "gate"]), rng.choice(["ann", "bob", "cyd"])
+        """Return a random command for the simulator's clients to submit."""
+        lock, owner = rng.choice(["door", "gate"]), rng.choice(["alice", "bob", "carol"])
         return (
             release(lock, owner) if rng.random() < 0.3 else acquire(lock, owner, lease=rng.choice([0.1, 1]))
         )
 
     def apply(self, log):
-        self.tell_time(log)
+        self.advance_clock(log)
         self.expire()
-        return self.do(json.loads(log.data))
+        return self.execute(json.loads(log.data))
 
-    def tell_time(self, log):
-        # The leader's clock, the same for everybody; the next leader's may be behind.
+    def advance_clock(self, log):
+        # Use the leader's timestamp, which is the same on every server. A new leader's clock may be behind,
+        # so never move backward.
         self.now = max(self.now, log.appended_at / 1e9)
 
     def expire(self):
         self.held = {lock: held for lock, held in self.held.items() if held[2] > self.now}
 
-    def do(self, command):
+    def execute(self, command):
         lock, owner = command["lock"], command["owner"]
-        if command["do"] == "acquire":
+        if command["op"] == "acquire":
             if lock in self.held:
                 return None
             self.tokens += 1

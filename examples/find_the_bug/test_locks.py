@@ -1,31 +1,34 @@
-"""How the bugs were found.   python -m pytest examples/find_the_bug/test_locks.py"""
+"""Tests that find the bugs in buggy_locks.py.
+
+Run: python -m pytest examples/find_the_bug/test_locks.py
+"""
 
 import pytest
-from first_tries import ByMyOwnClock, ExpiresOncePerBatch, ForgetsItsTokens
+from buggy_locks import ExpiresOncePerBatch, OmitsTokenCounter, UsesLocalClock
 from locks import Locks, acquire, release
 
 from pyraft.testing import SimCluster, SimulationError, Violation, check_fsm
 
 
-def a_follower_is_away_for_a_while(fsm):
-    """A story: ann's lease runs out while one server cannot hear it; then that server is back."""
+def run_partitioned_follower(fsm):
+    """Let a lease expire while a follower is partitioned, then heal the partition."""
     with SimCluster(servers=3, seed=7, fsm=fsm) as cluster:
         leader = cluster.leader()
-        away = next(server for server in cluster.servers.values() if server is not leader)
+        follower = next(server for server in cluster.servers.values() if server is not leader)
 
-        cluster.partition([away])
-        assert cluster.apply(acquire("door", "ann", lease=1)) == 1
+        cluster.partition([follower])
+        assert cluster.apply(acquire("door", "alice", lease=1)) == 1
         assert cluster.apply(acquire("door", "bob", lease=1)) is None
         cluster.run(2)
         assert cluster.apply(acquire("door", "bob", lease=60)) == 2
 
         cluster.heal()
         cluster.check()
-        return away.fsm.held["door"][0]
+        return follower.fsm.held["door"][0]
 
 
-def a_busy_day(fsm, seed):
-    """Another one: clients, a leader that crashes, a power cut, and whatever the seed brings."""
+def run_faults_under_load(fsm, seed):
+    """Run random commands from three clients through a leader crash and a power loss."""
     with SimCluster(servers=3, seed=seed, fsm=fsm) as cluster:
         for _ in range(3):
             cluster.client(rate=20, draw_command=fsm.draw_command)
@@ -38,53 +41,53 @@ def a_busy_day(fsm, seed):
 
 
 COMMANDS = [
-    acquire("door", "ann", lease=60),
+    acquire("door", "alice", lease=60),
     acquire("gate", "bob", lease=2),
     acquire("door", "bob", lease=60),
     release("gate", "bob"),
-    release("gate", "ann"),
-    acquire("gate", "cyd", lease=60),
+    release("gate", "alice"),
+    acquire("gate", "carol", lease=60),
     b"not a command",
 ]
 
 
-# 1. The simulator refuses a state machine that looks at the real clock, at the first command.
+# 1. The simulator rejects a state machine that reads the system clock, on the first command.
 
 
-def test_a_clock_of_its_own_is_refused():
+def test_local_clock_is_rejected():
     with pytest.raises(
-        SimulationError, match=r"time\.time\(\) was called inside a simulation, at .*first_tries"
+        SimulationError, match=r"time\.time\(\) was called inside a simulation, at .*buggy_locks"
     ):
-        a_follower_is_away_for_a_while(ByMyOwnClock)
+        run_partitioned_follower(UsesLocalClock)
 
 
-# 2. With the leader's clock, but looking at it once per batch, the states drift apart.
+# 2. Expiring leases once per batch makes the states diverge, even with the leader's timestamps.
 
 
-def test_a_server_that_was_away_gives_the_lock_to_somebody_else():
+def test_expiry_per_batch_diverges_after_partition():
     with pytest.raises(Violation, match=r"I5: .* differ"):
-        a_follower_is_away_for_a_while(ExpiresOncePerBatch)
+        run_partitioned_follower(ExpiresOncePerBatch)
 
 
-# 3. What is missing in a snapshot shows only on a server that was restored from it.
+# 3. State that is missing from a snapshot shows only on a server that restores the snapshot.
 
 
-def test_a_restored_server_hands_out_a_token_twice():
+def test_restored_server_issues_token_twice():
     with pytest.raises(AssertionError, match=r"restored_is_as_good_as_replayed.* returned 2; .* returned 3"):
-        check_fsm(ForgetsItsTokens, COMMANDS)
+        check_fsm(OmitsTokenCounter, COMMANDS)
 
 
-# And now.
+# The correct version passes the same checks.
 
 
-def test_every_server_agrees_who_has_the_lock():
-    assert a_follower_is_away_for_a_while(Locks) == "bob"
+def test_all_servers_agree_on_lock_owner():
+    assert run_partitioned_follower(Locks) == "bob"
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_busy_day(seed):
-    a_busy_day(Locks, seed)
+def test_locks_survive_faults_under_load(seed):
+    run_faults_under_load(Locks, seed)
 
 
-def test_the_lock_service_keeps_the_promises_of_a_state_machine():
+def test_locks_satisfy_fsm_contract():
     check_fsm(Locks, COMMANDS)

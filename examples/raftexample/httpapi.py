@@ -1,13 +1,14 @@
-"""HTTP for clients: PUT and GET on keys, POST and DELETE on members."""
+"""The HTTP API: PUT and GET for keys, POST and DELETE for members."""
 
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from kvstore import line
-from member import PATIENCE, wait
+from kvstore import encode_write
+from member import TIMEOUT, wait
 
 from pyraft import ConfigError, NotAppliedError, RaftError
 
-MOST_BYTES = 256 * 1024  # of a value; in JSON it may take six times as many, and has to fit an entry
+# JSON escaping can make a value six times larger, and the result must fit in a log entry.
+MAX_VALUE_BYTES = 256 * 1024
 
 
 class Api(ThreadingHTTPServer):
@@ -16,85 +17,90 @@ class Api(ThreadingHTTPServer):
     def __init__(self, port, member, store):
         self.member = member
         self.store = store
-        super().__init__(("127.0.0.1", port), Handler)  # whoever reaches the port can change everything
+        super().__init__(("127.0.0.1", port), Handler)  # loopback only: there is no authentication
 
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    timeout = 60  # seconds that a silent client is kept
+    timeout = 60  # seconds before an idle connection is closed
     server: Api
 
     def do_GET(self):
         try:
-            # What is read next is not stale, on any member.
-            self.server.member.raft.read_index(PATIENCE).result()
+            # Make the following read linearizable. This works on any member.
+            self.server.member.raft.read_index(TIMEOUT).result()
         except RaftError as error:
-            self._say(503, str(error))
+            self._send_text(503, str(error))
             return
         value = self.server.store.get(self._target()[0])
         if value is None:
-            self._say(404, "there is no such key")
+            self._send_text(404, "key not found")
         else:
             self._send(200, value)
 
     def do_PUT(self):
         key, _ = self._target()
-        self._order(lambda body: self.server.member.propose(line(key, body)))
+        self._submit(lambda body: self.server.member.propose(encode_write(key, body)))
 
     def do_POST(self):
-        self._order(
-            lambda body: self.server.member.add(self._member(), address_of(body.decode(errors="replace")))
+        self._submit(
+            lambda body: self.server.member.add(
+                self._member_id(), parse_address(body.decode(errors="replace"))
+            )
         )
 
     def do_DELETE(self):
-        self._order(lambda body: self.server.member.remove(self._member()))
+        self._submit(lambda body: self.server.member.remove(self._member_id()))
 
-    def _order(self, begin):
-        """Answer once it is committed, or with ``?async=1`` at once: then nobody hears of it if it fails."""
-        body = self._body()
+    def _submit(self, submit):
+        """Submit the request and respond once it is committed.
+
+        With ``?async=1``, respond immediately. A later failure is then not reported.
+        """
+        body = self._read_body()
         if body is None:
             return
         try:
-            outcome = begin(body)
+            outcome = submit(body)
             if self._target()[1] != "async=1":
                 wait(outcome)
         except ConfigError as error:
-            self._say(400, str(error))
+            self._send_text(400, str(error))
         except NotAppliedError as error:
-            self._say(503, f"not done, send it again: {error}")
+            self._send_text(503, f"not applied, safe to retry: {error}")
         except RaftError as error:
-            self._say(504, f"nobody knows whether it is done: {error}")
+            self._send_text(504, f"outcome unknown: {error}")
         else:
             self._send(204)
 
     def _target(self):
-        """The key, with its slash, and what stands behind the question mark."""
+        """Return the key, including its leading slash, and the query string."""
         key, _, query = self.path.partition("?")
         return key, query
 
-    def _member(self):
+    def _member_id(self):
         id = self._target()[0].removeprefix("/")
         if not id.isdecimal():
-            raise ConfigError(f"{id!r} is no member's number, as in /4; keys are set with PUT")
+            raise ConfigError(f"member ID must be a number, as in /4, got {id!r}; use PUT to set a key")
         return id
 
-    def _body(self):
-        """All of it; None if it was refused."""
+    def _read_body(self):
+        """Return the request body, or send an error response and return None."""
         length = self.headers.get("Content-Length", "0")
         if "Transfer-Encoding" in self.headers or not length.isdecimal():
-            refusal = 411, "say how long it is: Content-Length"
-        elif int(length) > MOST_BYTES:
-            refusal = 413, f"a value may have {MOST_BYTES} bytes"
+            error = 411, "the Content-Length header is required"
+        elif int(length) > MAX_VALUE_BYTES:
+            error = 413, f"a value must not exceed {MAX_VALUE_BYTES} bytes"
         else:
             body = self.rfile.read(int(length))
             if len(body) == int(length):
                 return body
-            refusal = 400, "the end is missing"
-        self.close_connection = True  # what follows is no request
-        self._say(*refusal)
+            error = 400, "the request body is incomplete"
+        self.close_connection = True  # the unread body must not be parsed as the next request
+        self._send_text(*error)
         return None
 
-    def _say(self, status, text):
+    def _send_text(self, status, text):
         self._send(status, f"{text}\n".encode())
 
     def _send(self, status, body=b""):
@@ -107,9 +113,9 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format, *args):
-        """Print nothing for each request."""
+        """Disable the access log."""
 
 
-def address_of(url):
-    """``http://127.0.0.1:12379`` as members know it; Raft says what is wrong with others."""
+def parse_address(url):
+    """Convert a URL such as ``http://127.0.0.1:12379`` to ``host:port``. Raft validates the result."""
     return url.strip().removeprefix("http://").rstrip("/")

@@ -1,12 +1,19 @@
-"""The state machine: keys and values.  A command is lines of ``["/key", "value"]`` in JSON, and so is a snapshot."""
+"""The key-value state machine.
+
+A command consists of one or more lines, each a JSON array ``["/key", "value"]``. A snapshot is one JSON
+object.
+"""
 
 import json
 
 from pyraft import FSM
 
 
-def line(key, value):
-    """One write as a command.  Bytes that are no text come back as they were, for JSON keeps lone surrogates."""
+def encode_write(key, value):
+    """Encode one write as a command.
+
+    Bytes that are not valid UTF-8 survive the round trip, because JSON preserves lone surrogates.
+    """
     return json.dumps([key, value.decode(errors="surrogateescape")]).encode() + b"\n"
 
 
@@ -15,12 +22,12 @@ class KeyValueStore(FSM):
         self._values = {}
 
     def get(self, key):
-        """The value's bytes, or None.  Any thread."""
+        """Return the value of ``key``, or None if it is not set. Safe to call from any thread."""
         value = self._values.get(key)
         return None if value is None else value.encode(errors="surrogateescape")
 
     def apply(self, log):
-        self._values.update(json.loads(each) for each in log.data.splitlines())
+        self._values.update(json.loads(line) for line in log.data.splitlines())
 
     def snapshot(self):
         return json.dumps(self._values).encode()

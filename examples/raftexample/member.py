@@ -1,6 +1,7 @@
-"""One member: a queue of proposals, a queue of membership changes, and what empties them into Raft.
+"""Queue writes and membership changes, and submit them to Raft.
 
-Any member takes orders.  One that does not lead hands them to the leader, over the connections that members have.
+Every member accepts proposals. A follower forwards them to the leader with ``Raft.ask``, which uses the
+existing connections between members.
 """
 
 import time
@@ -12,18 +13,19 @@ from typing import NamedTuple
 from pyraft import ConfigError, NotAppliedError, OutcomeUnknownError, RaftError, RaftShutdownError
 from pyraft.errors import NotDeliveredError
 
-PATIENCE = 10.0  # seconds that an order may wait in its queue, and again that it may take
-PAUSE = 0.05  # seconds between two attempts, while the others elect a leader
-ENTRY_BYTES = 1_000_000  # proposals that wait together become one entry of the log, up to this size
+# Seconds that a proposal may wait in its queue, and then again seconds that it may take to commit.
+TIMEOUT = 10.0
+RETRY_INTERVAL = 0.05  # seconds between attempts, for example during an election
+MAX_BATCH_BYTES = 1_000_000  # queued writes are batched into one log entry of about this size at most
 
-# What a leader tells the member that asked it: one of these words, and why.
-ANSWERS = {"not applied": NotAppliedError, "refused": ConfigError, "unknown": OutcomeUnknownError}
+# The leader reports a failed proposal as "STATUS: reason". The status selects the exception to raise.
+ERRORS = {"not applied": NotAppliedError, "invalid": ConfigError, "unknown": OutcomeUnknownError}
 
 
-class Order(NamedTuple):
-    """Something that a client waits for, or not."""
+class Proposal(NamedTuple):
+    """A queued write or membership change, and the future for its outcome."""
 
-    text: bytes
+    data: bytes
     outcome: Future[None]
 
 
@@ -31,119 +33,125 @@ class Member:
     def __init__(self, raft):
         self.raft = raft
         self._id = raft.status().id
-        self._proposals: Queue[Order] = Queue(200)
-        self._changes: Queue[Order] = Queue(10)
-        raft.answer_with(self._answer)
-        Thread(target=self._propose, daemon=True).start()
-        Thread(target=self._change, daemon=True).start()
+        self._proposals: Queue[Proposal] = Queue(200)
+        self._changes: Queue[Proposal] = Queue(10)
+        raft.answer_with(self._handle_request)
+        Thread(target=self._proposal_loop, daemon=True).start()
+        Thread(target=self._membership_loop, daemon=True).start()
 
-    # What clients want.  Each returns a future for ``wait``; an order whose future nobody looks at is carried out, too.
+    # Client operations. Each returns a future to pass to wait(). The proposal is submitted even if the caller
+    # ignores the future.
 
-    def propose(self, line):
-        return put(self._proposals, line)
+    def propose(self, command):
+        return enqueue(self._proposals, command)
 
     def add(self, id, address):
-        return put(self._changes, f"add {id} {address}".encode())
+        return enqueue(self._changes, f"add {id} {address}".encode())
 
     def remove(self, id):
-        return put(self._changes, f"remove {id}".encode())
+        return enqueue(self._changes, f"remove {id}".encode())
 
-    # The two queues.
+    # The threads that drain the two queues.
 
-    def _propose(self):
+    def _proposal_loop(self):
         while True:
-            orders = [self._proposals.get()]
-            size = len(orders[0].text)
-            while size < ENTRY_BYTES and not self._proposals.empty():
-                orders.append(self._proposals.get())
-                size += len(orders[-1].text)
-            self._carry_out(orders, b"apply ")
+            batch = [self._proposals.get()]
+            size = len(batch[0].data)
+            while size < MAX_BATCH_BYTES and not self._proposals.empty():
+                batch.append(self._proposals.get())
+                size += len(batch[-1].data)
+            self._submit(batch, b"apply ")
 
-    def _change(self):
+    def _membership_loop(self):
         while True:
-            self._carry_out([self._changes.get()])
+            self._submit([self._changes.get()])
 
-    def _carry_out(self, orders, verb=b""):
-        """Have the leader do it, all at once, and tell everybody who waits."""
-        orders = [order for order in orders if order.outcome.set_running_or_notify_cancel()]
-        if not orders:
-            return  # nobody waited so long
+    def _submit(self, batch, verb=b""):
+        """Send the proposals to the leader as one request and resolve their futures."""
+        batch = [proposal for proposal in batch if proposal.outcome.set_running_or_notify_cancel()]
+        if not batch:
+            return  # all of them timed out in the queue
         try:
-            self._ask_leader(verb + b"".join(order.text for order in orders))
+            self._send_to_leader(verb + b"".join(proposal.data for proposal in batch))
         except RaftError as error:
-            for order in orders:
-                order.outcome.set_exception(error)
+            for proposal in batch:
+                proposal.outcome.set_exception(error)
         else:
-            for order in orders:
-                order.outcome.set_result(None)
+            for proposal in batch:
+                proposal.outcome.set_result(None)
 
-    def _ask_leader(self, order):
-        """Find the leader and have it obey; again, as long as that is safe and somebody may still be elected."""
-        end = time.monotonic() + PATIENCE
+    def _send_to_leader(self, request):
+        """Send a request to the leader. Retry until the timeout, but only if it was definitely not applied."""
+        deadline = time.monotonic() + TIMEOUT
         while True:
             try:
                 leader = self.raft.leader_id
                 if leader is None:
-                    raise NotAppliedError("nobody leads: do most members run?")
-                said = self._answer(order) if leader == self._id else self.raft.ask(leader, order).result()
-                word, _, why = said.decode().partition(": ")
-                if word in ANSWERS:
-                    raise ANSWERS[word](why)
+                    raise NotAppliedError("no leader; check that a majority of the members is running")
+                response = (
+                    self._handle_request(request)
+                    if leader == self._id
+                    else self.raft.ask(leader, request).result()
+                )
+                status, _, reason = response.decode().partition(": ")
+                if status in ERRORS:
+                    raise ERRORS[status](reason)
                 return
             except (NotAppliedError, NotDeliveredError) as error:
-                if time.monotonic() > end:
+                if time.monotonic() > deadline:
                     raise NotAppliedError(str(error)) from error
-                time.sleep(PAUSE)
+                time.sleep(RETRY_INTERVAL)
 
-    # What the leader does, for itself and for others.
+    # The leader's side, for both local and forwarded requests.
 
-    def _answer(self, order):
+    def _handle_request(self, request):
         try:
-            self._obey(order)
+            self._execute(request)
         except ConfigError as error:
-            return f"refused: {error}".encode()
+            return f"invalid: {error}".encode()
         except (RaftError, TimeoutError) as error:
-            is_safe = isinstance(error, NotAppliedError)
+            can_retry = isinstance(error, NotAppliedError)
             if isinstance(error, RaftShutdownError):
-                is_safe = not error.outcome_unknown
-            return f"{'not applied' if is_safe else 'unknown'}: {error or 'it takes too long'}".encode()
+                can_retry = not error.outcome_unknown
+            return f"{'not applied' if can_retry else 'unknown'}: {str(error) or 'timed out'}".encode()
         return b"done"
 
-    def _obey(self, order):
-        verb, _, rest = order.partition(b" ")
+    def _execute(self, request):
+        verb, _, rest = request.partition(b" ")
         if verb == b"apply":
-            self.raft.apply(rest, 0).result(PATIENCE)
+            self.raft.apply(rest, 0).result(TIMEOUT)
             return
         id, _, address = rest.decode().partition(" ")
         if verb == b"add":
-            self.raft.add_voter(id, address, timeout=PATIENCE).result()
+            self.raft.add_voter(id, address, timeout=TIMEOUT).result()
         elif id == self._id and len(self.raft.get_configuration().result().servers) > 1:
-            self.raft.leadership_transfer().result(PATIENCE)  # or the answer would go with this member
-            raise NotAppliedError("another member leads now")
+            # A leader that removed itself could stop before it responds, so let its successor do the removal.
+            self.raft.leadership_transfer().result(TIMEOUT)
+            raise NotAppliedError("leadership was transferred to another member")
         else:
-            self.raft.remove_server(id, timeout=PATIENCE).result()
+            self.raft.remove_server(id, timeout=TIMEOUT).result()
 
 
-def put(queue, text):
-    order = Order(text, Future())
+def enqueue(queue, data):
+    proposal = Proposal(data, Future())
     try:
-        queue.put_nowait(order)
+        queue.put_nowait(proposal)
     except Full:
-        raise NotAppliedError("too many orders wait already: send it again later") from None
-    return order.outcome
+        raise NotAppliedError("the proposal queue is full; retry later") from None
+    return proposal.outcome
 
 
 def wait(outcome):
-    """Return once the order is committed.
+    """Block until the proposal is committed.
 
     Raises:
-        NotAppliedError: it was not carried out, and never will be: it may be sent again.
-        OutcomeUnknownError: nobody knows.
-        ConfigError: it makes no sense.
+        NotAppliedError: If the proposal was not applied and never will be. It is safe to retry.
+        OutcomeUnknownError: If the proposal may or may not have been applied.
+        ConfigError: If the proposal is invalid.
     """
     try:
-        outcome.result(PATIENCE)
+        outcome.result(TIMEOUT)
     except TimeoutError:
         if outcome.cancel():
-            raise NotAppliedError("it waited too long behind others") from None
-        outcome.result()  # it is being carried out, which has an end
+            raise NotAppliedError("timed out waiting in the proposal queue") from None
+        outcome.result()  # already in flight, and the submitting thread has its own timeout

@@ -1,6 +1,6 @@
-"""One member of a replicated key-value store that clients reach with HTTP.
+"""Run one member of a replicated key-value store with an HTTP API.
 
-python raftexample.py --id 1 --cluster http://127.0.0.1:12379 --port 12380
+Run: python raftexample.py --id 1 --cluster http://127.0.0.1:12379 --port 12380
 """
 
 import argparse
@@ -8,7 +8,7 @@ import signal
 import sys
 from threading import Thread
 
-from httpapi import Api, address_of
+from httpapi import Api, parse_address
 from kvstore import KeyValueStore
 from member import Member
 
@@ -18,21 +18,23 @@ SNAPSHOT_ENTRIES = 10_000
 
 
 def main():
-    parser = argparse.ArgumentParser(description="One member of a replicated key-value store.")
-    parser.add_argument("--id", type=int, default=1, help="its place in --cluster, from 1 on")
+    parser = argparse.ArgumentParser(description="Run one member of a replicated key-value store.")
     parser.add_argument(
-        "--cluster", default="http://127.0.0.1:9021", help="all members, with commas between them"
+        "--id", type=int, default=1, help="position of this member in --cluster, starting at 1"
     )
-    parser.add_argument("--port", type=int, default=9121, help="for clients")
     parser.add_argument(
-        "--join", action="store_true", help="enter a cluster that runs, once it is told to take us in"
+        "--cluster", default="http://127.0.0.1:9021", help="comma-separated peer URLs of all members"
+    )
+    parser.add_argument("--port", type=int, default=9121, help="port of the HTTP API")
+    parser.add_argument(
+        "--join", action="store_true", help="join an existing cluster, which must add this member first"
     )
     options = parser.parse_args()
 
-    members = {str(id): address_of(url) for id, url in enumerate(options.cluster.split(","), 1)}
+    members = {str(id): parse_address(url) for id, url in enumerate(options.cluster.split(","), 1)}
     id = str(options.id)
     if id not in members:
-        parser.error(f"--id {id}, but --cluster has {len(members)}: name this member there, too")
+        parser.error(f"--id must be between 1 and {len(members)}, got {id}; list this member in --cluster")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     try:
         run(id, members, options.port, options.join)
@@ -43,16 +45,16 @@ def main():
 
 
 def run(id, members, port, join):
-    """Serve clients until the member stops: by a signal, or because the cluster let it go."""
+    """Serve clients until a signal arrives or Raft stops, for example because the member was removed."""
     config = Config(
         snapshot_threshold=SNAPSHOT_ENTRIES,
-        snapshot_interval=5.0,  # how often it looks whether there are so many
+        snapshot_interval=5.0,  # seconds between checks of the threshold
         trailing_logs=SNAPSHOT_ENTRIES,
-        catch_up_rounds=0,  # a member is added before it runs, and counts from then on
+        catch_up_rounds=0,  # a member is added before it starts, and counts toward quorum immediately
     )
     store = KeyValueStore()
     raft = Raft.open(
-        f"raftexample-{id}",  # its log, from which it starts again
+        f"raftexample-{id}",  # the data directory, which is reused after a restart
         id=id,
         address=members[id],
         fsm=store,
@@ -60,14 +62,14 @@ def run(id, members, port, join):
         config=config,
     )
     with raft, Api(port, Member(raft), store) as api:
-        Thread(target=end_with, args=(raft, api), daemon=True).start()
+        Thread(target=stop_api_with_raft, args=(raft, api), daemon=True).start()
         print(f"member {id} serves http://127.0.0.1:{port}", flush=True)
         api.serve_forever()
         if raft.failure is not None:
             raise raft.failure
 
 
-def end_with(raft, api):
+def stop_api_with_raft(raft, api):
     raft.wait_stopped()
     api.shutdown()
 

@@ -1,4 +1,4 @@
-"""The files in examples/deploy are right, and the commands in them run a cluster as they are."""
+"""Validate the files in examples/deploy and run clusters with the commands that they contain."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ DEPLOY = PROJECT / "examples" / "deploy"
 UNIT = (DEPLOY / "pyraft.service").read_text()
 IMAGE = (DEPLOY / "Dockerfile").read_text()
 MANIFESTS = {
-    (each["kind"], each["metadata"]["name"]): each
-    for each in yaml.safe_load_all((DEPLOY / "statefulset.yaml").read_text())
+    (item["kind"], item["metadata"]["name"]): item
+    for item in yaml.safe_load_all((DEPLOY / "statefulset.yaml").read_text())
 }
 SET = MANIFESTS["StatefulSet", "pyraft"]["spec"]
 POD = SET["template"]["spec"]
@@ -35,7 +35,7 @@ PROGRAM = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m pyraft "$@"\n'
 
 @pytest.fixture
 def program(tmp_path):
-    """The command ``pyraft``, as it would be installed."""
+    """A wrapper script that stands in for the installed ``pyraft`` command."""
     path = tmp_path / "bin" / "pyraft"
     path.parent.mkdir()
     path.write_text(PROGRAM)
@@ -50,42 +50,42 @@ def tokens(tmp_path):
     return path
 
 
-def ask(host, port, method, path, body=None):
-    """The answer's body, or None if there is none yet."""
+def send(host, port, method, path, body=None):
+    """Return the response body, or None if the request fails."""
     connection = HTTPConnection(host, port, timeout=PATIENCE)
     try:
         connection.request(method, path, body, {"Authorization": "Bearer secret"})
-        answer = connection.getresponse()
-        text = answer.read()
-        return text if answer.status < 300 else None
+        response = connection.getresponse()
+        text = response.read()
+        return text if response.status < 300 else None
     except OSError:
         return None
     finally:
         connection.close()
 
 
-def environment(**more):
-    return {**os.environ, "PYTHONPATH": str(PROJECT), **more}
+def environment(**extra):
+    return {**os.environ, "PYTHONPATH": str(PROJECT), **extra}
 
 
 # systemd
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
-def test_systemd_has_no_objection_to_the_unit(program, tmp_path):
+def test_unit_passes_systemd_verification(program, tmp_path):
     unit = tmp_path / "pyraft.service"
     unit.write_text(UNIT.replace("/opt/pyraft/bin/pyraft", str(program)))
 
     done = subprocess.run(["systemd-analyze", "verify", str(unit)], capture_output=True, text=True)
 
-    said = [
+    warnings = [
         line for line in done.stderr.splitlines() if "pyraft" in line
-    ]  # and not of the machine's own units
-    assert said == []
+    ]  # ignore warnings about the host's own units
+    assert warnings == []
 
 
-def words_of_unit(settings):
-    """The unit's command as systemd makes it: ``${NAME}`` is one word, and ``$NAME`` as many as it has."""
+def expand_exec_start(settings):
+    """Expand ExecStart as systemd does: ``${NAME}`` is one word, and ``$NAME`` is split at whitespace."""
     line = next(line for line in UNIT.splitlines() if line.startswith("ExecStart=")).removeprefix(
         "ExecStart="
     )
@@ -96,48 +96,51 @@ def words_of_unit(settings):
             yield re.sub(r"\$\{(\w+)\}", lambda name: settings[name[1]], word)
 
 
-def settings_of(text):
+def parse_settings(text):
     return dict(line.split("=", 1) for line in text.splitlines() if line and not line.startswith("#"))
 
 
-def test_the_unit_starts_a_member_with_the_settings_of_its_machine(program, tokens, tmp_path):
-    settings = settings_of((DEPLOY / "member").read_text())
-    _, *typed = words_of_unit(settings)
-    options = make_parser().parse_args(typed)
+def test_unit_starts_member_from_environment_file(program, tokens, tmp_path):
+    settings = parse_settings((DEPLOY / "member").read_text())
+    _, *arguments = expand_exec_start(settings)
+    options = make_parser().parse_args(arguments)
     assert (options.id, options.members) == (settings["ID"], settings["CLUSTER"].removeprefix("--members "))
 
     members, clients = free_ports(2)
     settings |= {"CLIENTS": f"127.0.0.1:{clients}", "CLUSTER": f"--members n1=127.0.0.1:{members}"}
-    moved = {
+    replacements = {
         "/opt/pyraft/bin/pyraft": str(program),
         "/var/lib/pyraft": str(tmp_path / "data"),
         "0.0.0.0:7000": f"0.0.0.0:{members}",
         "/etc/pyraft/tokens": str(tokens),
     }
-    command = [moved.get(word, word) for word in words_of_unit(settings)]
+    command = [replacements.get(word, word) for word in expand_exec_start(settings)]
     with subprocess.Popen(command, env=environment(), stderr=subprocess.DEVNULL) as member:
         try:
-            eventually(lambda: ask("127.0.0.1", clients, "PUT", "/v1/keys/a", b"b") is not None, "it works")
+            eventually(
+                lambda: send("127.0.0.1", clients, "PUT", "/v1/keys/a", b"b") is not None,
+                "the member accepts a write",
+            )
             member.terminate()
             assert member.wait(PATIENCE) == 0
         finally:
             member.kill()
 
 
-def test_the_line_for_a_machine_that_comes_later_is_right_too():
+def test_commented_join_setting_is_valid():
     text = (DEPLOY / "member").read_text()
-    settings = settings_of(text.replace("\nCLUSTER=", "\n#").replace("\n#CLUSTER=", "\nCLUSTER="))
+    settings = parse_settings(text.replace("\nCLUSTER=", "\n#").replace("\n#CLUSTER=", "\nCLUSTER="))
 
-    _, *typed = words_of_unit(settings)
+    _, *arguments = expand_exec_start(settings)
 
-    options = make_parser().parse_args(typed)
+    options = make_parser().parse_args(arguments)
     assert (options.members, options.join, options.advertise) == (None, "10.0.0.1:7000", "10.0.0.4:7000")
 
 
 # Docker
 
 
-def test_the_image_is_made_of_what_is_there_and_runs_the_command():
+def test_dockerfile_copies_existing_files_and_runs_pyraft():
     copied = re.findall(r"^COPY (?!--from)(.+) \S+$", IMAGE, re.MULTILINE)
     assert copied
     assert [name for names in copied for name in names.split() if not (PROJECT / name).exists()] == []
@@ -149,46 +152,46 @@ def test_the_image_is_made_of_what_is_there_and_runs_the_command():
 # Kubernetes
 
 
-def test_the_manifests_fit_each_other():
+def test_manifests_are_consistent():
     service = MANIFESTS["Service", SET["serviceName"]]["spec"]
     assert (service["clusterIP"], service["publishNotReadyAddresses"]) == ("None", True)
     assert SET["podManagementPolicy"] == "Parallel"
     labels = SET["template"]["metadata"]["labels"]
     ports = {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
-    for (kind, _), each in MANIFESTS.items():
+    for (kind, _), item in MANIFESTS.items():
         if kind == "Service":
-            assert each["spec"]["selector"] == labels
-            assert all(ports[port["name"]] == port["port"] for port in each["spec"]["ports"])
+            assert item["spec"]["selector"] == labels
+            assert all(ports[port["name"]] == port["port"] for port in item["spec"]["ports"])
         elif kind == "NetworkPolicy":
-            assert each["spec"]["podSelector"]["matchLabels"] == labels
+            assert item["spec"]["podSelector"]["matchLabels"] == labels
         else:
-            assert each["spec"]["selector"]["matchLabels"] == labels
+            assert item["spec"]["selector"]["matchLabels"] == labels
     volumes = {volume["name"] for volume in POD["volumes"]}
     volumes |= {claim["metadata"]["name"] for claim in SET["volumeClaimTemplates"]}
     assert {mount["name"] for mount in CONTAINER["volumeMounts"]} == volumes
 
 
-def test_the_manifests_satisfy_the_published_schema():
+def test_manifests_match_kubernetes_schema():
     validate = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate has 22 MB of schemas")
 
-    for each in MANIFESTS.values():
-        validate.validate(each, "1.30", strict=True)
+    for item in MANIFESTS.values():
+        validate.validate(item, "1.30", strict=True)
 
 
-def variables_of(pod):
-    """What Kubernetes puts into the environment of ``pod``."""
+def pod_environment(pod):
+    """Return the environment variables that Kubernetes would set in ``pod``."""
     found = {}
-    for each in CONTAINER["env"]:
-        if "valueFrom" in each:
-            field = each["valueFrom"]["fieldRef"]["fieldPath"]
-            found[each["name"]] = {"metadata.name": pod, "metadata.namespace": "default"}[field]
+    for item in CONTAINER["env"]:
+        if "valueFrom" in item:
+            field = item["valueFrom"]["fieldRef"]["fieldPath"]
+            found[item["name"]] = {"metadata.name": pod, "metadata.namespace": "default"}[field]
         else:
-            found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], each["value"])
+            found[item["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], item["value"])
     return found
 
 
-def can_have_names():
-    """Whether a process may have an /etc/hosts of its own here."""
+def can_mount_hosts_file():
+    """Return whether a process can mount a private /etc/hosts."""
     try:
         command = ["unshare", "--mount", "mount", "--bind", "/etc/hosts", "/etc/hosts"]
         return subprocess.run(command, capture_output=True).returncode == 0
@@ -197,8 +200,8 @@ def can_have_names():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not can_have_names(), reason="it takes root, and namespaces for mounts")
-def test_the_command_of_the_pods_makes_a_cluster_that_another_pod_joins(program, tokens, tmp_path):
+@pytest.mark.skipif(not can_mount_hosts_file(), reason="requires root and mount namespaces")
+def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tmp_path):
     members, clients = free_ports(2)
     addresses = {f"pyraft-{number}": f"127.0.0.{number + 2}" for number in range(2)}
     hosts = tmp_path / "hosts"
@@ -209,16 +212,16 @@ def test_the_command_of_the_pods_makes_a_cluster_that_another_pod_joins(program,
     running = []
 
     def start(pod):
-        moved = {
+        replacements = {
             ":7000": f":{members}",
             ":7100": f":{clients}",
             "/var/lib/pyraft": str(tmp_path / pod),
             "/etc/pyraft/tokens": str(tokens),
         }
-        variables = variables_of(pod)
-        variables["MEMBERS"] = variables["MEMBERS"].split(",")[0]  # one is quicker than three
+        variables = pod_environment(pod)
+        variables["MEMBERS"] = variables["MEMBERS"].split(",")[0]  # a single member starts faster
         command = script
-        for old, new in moved.items():
+        for old, new in replacements.items():
             command = command.replace(old, new)
             variables = {name: value.replace(old, new) for name, value in variables.items()}
         with_hosts = [
@@ -242,10 +245,13 @@ def test_the_command_of_the_pods_makes_a_cluster_that_another_pod_joins(program,
     try:
         first, last = addresses
         start(first)
-        key = "/v1/keys/colour"
-        eventually(lambda: ask(addresses[first], clients, "PUT", key, b"red") is not None, "it begins")
+        key = "/v1/keys/color"
+        eventually(
+            lambda: send(addresses[first], clients, "PUT", key, b"red") is not None,
+            "the first pod accepts a write",
+        )
         start(last)
-        eventually(lambda: ask(addresses[last], clients, "GET", key) == b"red", "the other one has it, too")
+        eventually(lambda: send(addresses[last], clients, "GET", key) == b"red", "the second pod has the key")
     finally:
         for process in running:
             process.terminate()
