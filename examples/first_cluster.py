@@ -1,4 +1,9 @@
-"""A counter on three servers.   python examples/first_cluster.py n1   (n2 and n3 in two more terminals)"""
+"""A replicated counter with one server per process.
+
+Start n1, n2 and n3 in separate terminals, then type a number to add in any of them:
+
+    python examples/first_cluster.py n1
+"""
 
 import sys
 
@@ -9,7 +14,7 @@ class Counter(FSM):
     def __init__(self):
         self.value = 0
 
-    def apply(self, log):  # every server gets the same commands in the same order
+    def apply(self, log):  # every server applies the same commands in the same order
         self.value += int(log.data)
         return self.value
 
@@ -21,13 +26,15 @@ class Counter(FSM):
 
 
 members = {"n1": "127.0.0.1:7201", "n2": "127.0.0.1:7202", "n3": "127.0.0.1:7203"}
-me = sys.argv[-1]
-if me not in members:
-    sys.exit("which server is this? Give its name: " + ", ".join(members))
+server_id = sys.argv[-1]
+if server_id not in members:
+    sys.exit("usage: first_cluster.py ID, where ID is one of: " + ", ".join(members))
 
-with Raft.open(f"data/{me}", id=me, address=members[me], fsm=Counter(), bootstrap=members) as raft:
+with Raft.open(
+    f"data/{server_id}", id=server_id, address=members[server_id], fsm=Counter(), bootstrap=members
+) as raft:
     print("leader:", raft.wait_for_leader().id, flush=True)
-    for line in sys.stdin:  # numbers to add, until Ctrl-D
+    for line in sys.stdin:  # one number per line, until Ctrl-D
         try:
             print("counter:", raft.apply(line.encode(), timeout=10).result(), flush=True)
         except Exception as error:

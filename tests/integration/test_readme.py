@@ -91,7 +91,10 @@ def test_the_tutorial_has_the_three_command_lines():
 def test_the_example_asks_which_server_it_is(given):
     done = subprocess.run([sys.executable, EXAMPLE, *given], capture_output=True, text=True, check=False)
 
-    assert (done.returncode, done.stderr) == (1, "which server is this? Give its name: n1, n2, n3\n")
+    assert (done.returncode, done.stderr) == (
+        1,
+        "usage: first_cluster.py ID, where ID is one of: n1, n2, n3\n",
+    )
 
 
 @pytest.mark.slow
