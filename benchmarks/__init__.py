@@ -1,1 +1,1 @@
-"""How fast the library is, measured on the machine at hand.  ``python -m benchmarks``."""
+"""Benchmarks for pyraft. Run them with ``python -m benchmarks``."""

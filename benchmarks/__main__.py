@@ -1,10 +1,10 @@
-"""``python -m benchmarks``: what servers on this machine do; README.md here says what is measured.
+"""Run the benchmarks on this machine. benchmarks/README.md describes the method.
 
-python -m benchmarks                  this library, about two minutes
-python -m benchmarks peers            beside other libraries, under 40 minutes
-python -m benchmarks all              everything, hours; goes on where it stopped
-python -m benchmarks compare <ref>    this checkout against another
-python -m benchmarks show <plan>      the tables and pictures of what has been measured
+python -m benchmarks                  measure pyraft only (about two minutes)
+python -m benchmarks peers            compare with other libraries (under 40 minutes)
+python -m benchmarks all              run everything (several hours; resumable)
+python -m benchmarks compare <ref>    compare this checkout with another commit
+python -m benchmarks show <plan>      print the tables and draw the plots of saved results
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any
 from . import compare, limits, machine, peers, plots, ratios, rounds, sessions, tables
 from .plan import PLANS, Group
 from .results import Results, Session, read
-from .subjects import CHECKOUT, EVERY
+from .subjects import CHECKOUT, SUBJECTS_BY_NAME
 
 HOME = Path(__file__).parent / "results"
 
@@ -33,67 +33,71 @@ def main() -> int:
         return show(arguments)
     if arguments.what == "compare":
         return run_compare(arguments)
-    groups = with_compiled(chosen(PLANS[arguments.what](), arguments), arguments)
-    provide(groups)
+    groups = with_compiled(select_groups(PLANS[arguments.what](), arguments), arguments)
+    install_peers(groups)
     path = result_path(arguments)
     if arguments.what == "ours" or arguments.fresh:
         path.unlink(missing_ok=True)
-    results = Results(path, head(home, groups), machine.code_of(CHECKOUT))
+    results = Results(path, make_header(home, groups), machine.code_digest(CHECKOUT))
     print(heading(results.header), flush=True)
-    void = rounds.run(groups, results, sessions_of, home, say)
+    void = rounds.run(groups, results, run_session, home, log)
     finish(groups, results.header, results.sessions, arguments)
     return 1 if void else 0
 
 
-def parse(given: list[str]) -> argparse.Namespace:
+def parse(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("what", nargs="?", default="ours", choices=[*PLANS, "compare", "show"])
-    parser.add_argument("ref", nargs="?", help="compare: a commit; show: a plan")
-    parser.add_argument("--quick", action="store_true", help="a look at whether everything works")
-    parser.add_argument("--rounds", type=int, help="instead of the plan's")
-    parser.add_argument("--groups", help="only these, separated by commas")
-    parser.add_argument("--subjects", help=f"only these, separated by commas: {', '.join(EVERY)}")
-    parser.add_argument("--works", help="only these, separated by commas, as they are named in the JSON")
+    parser.add_argument("ref", nargs="?", help="a commit for compare, or a plan name for show")
+    parser.add_argument("--quick", action="store_true", help="run one very short round as a smoke test")
+    parser.add_argument("--rounds", type=int, help="number of rounds (default: set by the plan)")
+    parser.add_argument("--groups", help="comma-separated groups to run")
     parser.add_argument(
-        "--compiled", type=Path, help="beside this library the wheel that make wheel-fast made"
+        "--subjects", help=f"comma-separated subjects to run, from: {', '.join(SUBJECTS_BY_NAME)}"
     )
-    parser.add_argument("--seconds", type=float, help="of each load")
-    parser.add_argument("--transports", default="tcp,grpc", help="compare: which of tcp, grpc, memory")
-    parser.add_argument("--home", type=Path, default=HOME, help="for results and the servers' files")
-    parser.add_argument("--json", type=Path, help="write the rows for programs to this file, too")
-    parser.add_argument("--fresh", action="store_true", help="do not go on where the last run stopped")
-    arguments = parser.parse_args(given)
+    parser.add_argument(
+        "--works", help='comma-separated cases to run, by their "work" name in the JSON output'
+    )
+    parser.add_argument("--compiled", type=Path, help="also measure this wheel, built by make wheel-fast")
+    parser.add_argument("--seconds", type=float, help="duration of each workload")
+    parser.add_argument(
+        "--transports", default="tcp,grpc", help="for compare: comma-separated list of tcp, grpc, memory"
+    )
+    parser.add_argument("--home", type=Path, default=HOME, help="directory for results and server data")
+    parser.add_argument("--json", type=Path, help="also write the JSON results to this file")
+    parser.add_argument("--fresh", action="store_true", help="discard saved results instead of resuming")
+    arguments = parser.parse_args(argv)
     arguments.home = arguments.home.resolve()
     return arguments
 
 
-def chosen(groups: list[Group], arguments: argparse.Namespace) -> list[Group]:
-    """``groups`` as the command line wants them."""
+def select_groups(groups: list[Group], arguments: argparse.Namespace) -> list[Group]:
+    """Return ``groups`` with the command line's filters and overrides applied."""
     names = {name: set(value.split(",")) for name, value in vars(arguments).items() if isinstance(value, str)}
     kept = []
     for group in groups:
         if "groups" in names and group.name not in names["groups"]:
             continue
         if "subjects" in names:
-            some = [each for each in group.subjects if each.name in names["subjects"]]
-            group = replace(group, subjects=some)
+            subjects = [each for each in group.subjects if each.name in names["subjects"]]
+            group = replace(group, subjects=subjects)
         if "works" in names:
-            group = replace(group, works=[work for work in group.works if work.name in names["works"]])
+            group = replace(group, cases=[case for case in group.cases if case.name in names["works"]])
         if arguments.quick:
             group = replace(group, rounds=1, seconds=0.2, warm_up=0.1)
         if arguments.seconds:
             group = replace(group, seconds=arguments.seconds)
         if arguments.rounds:
             group = replace(group, rounds=arguments.rounds)
-        if group.subjects and (group.works or group.kind != "load"):
+        if group.subjects and (group.cases or group.kind != "load"):
             kept.append(group)
     return kept
 
 
 def with_compiled(groups: list[Group], arguments: argparse.Namespace) -> list[Group]:
-    """The same with the compiled core of ``--compiled`` behind each subject that is this library with a disk."""
+    """Return ``groups`` with a compiled variant of each durable pyraft subject, if ``--compiled`` is given."""
     if arguments.compiled is None:
         return groups
     folder = compare.unpack_wheel(arguments.compiled, arguments.home)
@@ -108,16 +112,16 @@ def with_compiled(groups: list[Group], arguments: argparse.Namespace) -> list[Gr
     return [replace(group, subjects=[*group.subjects, *added[group.name]]) for group in groups]
 
 
-def provide(groups: list[Group]) -> None:
-    """Build or install what is missing, before anything is measured."""
+def install_peers(groups: list[Group]) -> None:
+    """Build or install the libraries that ``groups`` need, before any measurement starts."""
     try:
-        for library in sorted(libraries_of(groups)):
+        for library in sorted(required_libraries(groups)):
             peers.provide(library)
     except peers.MissingPeerError as error:
         raise SystemExit(str(error)) from error
 
 
-def libraries_of(groups: list[Group]) -> set[str]:
+def required_libraries(groups: list[Group]) -> set[str]:
     return {library for group in groups for subject in group.subjects for library in subject.libraries}
 
 
@@ -127,10 +131,10 @@ def result_path(arguments: argparse.Namespace) -> Path:
     return home / f"{name}.jsonl"
 
 
-def head(home: Path, groups: list[Group]) -> dict[str, Any]:
+def make_header(home: Path, groups: list[Group]) -> dict[str, Any]:
     return {
-        **machine.facts(home, libraries_of(groups)),
-        "commit": machine.commit_of(CHECKOUT),
+        **machine.facts(home, required_libraries(groups)),
+        "commit": machine.describe_commit(CHECKOUT),
         "command": " ".join(["python -m benchmarks", *sys.argv[1:]]),
         "limits_us": {
             "append and flush 160 bytes": 1e6 * limits.file_flush(home),
@@ -142,54 +146,54 @@ def head(home: Path, groups: list[Group]) -> dict[str, Any]:
 
 
 def heading(header: dict[str, Any]) -> str:
-    """For people: on what the figures were measured."""
+    """Format the report header, which describes the machine and the software versions."""
     versions = ", ".join(f"{name} {version}" for name, version in header["versions"].items())
     lines = [
         f"{header['cores']} cores, {header['cpu']}, load average {header['load_average']} at the start",
         f"{header['system']}, Python {header['python']}, pyraft's core {header.get('core', 'source')}, {versions}",
         f"files on {header['disk']}; commit {header['commit']}",
-        "limits of the machine: "
+        "machine baselines: "
         + ", ".join(f"{name} {value:,.0f} µs" for name, value in header["limits_us"].items()),
     ]
     if header["disk"] in ("tmpfs", "ramfs"):
-        lines.append("These files are in memory: nothing is ever flushed. Choose a disk with --home.")
+        lines.append("The data directory is in memory, so fsync has no effect. Choose a disk with --home.")
     return "\n".join([*lines, ""])
 
 
-def sessions_of(group: Group, subject: Any, round: int, folder: Path) -> Any:
+def run_session(group: Group, subject: Any, round: int, folder: Path) -> Any:
     return sessions.KINDS[group.kind](group, subject, round, folder)
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     print(text, flush=True)
 
 
 def finish(
     groups: list[Group], header: dict[str, Any], found: list[Session], arguments: argparse.Namespace
 ) -> None:
-    """Print and keep the tables, the rows and the pictures."""
-    values = tables.values_of(groups, found)
+    """Print the tables, and save the tables, the JSON rows and the plots."""
+    values = tables.collect_values(groups, found)
     text = tables.report(groups, found)
-    standing = ratios.table(groups, values)
-    whole = "\n\n".join(part for part in (text, standing) if part)
-    print(f"\n{whole}\n\nload average {os.getloadavg()[0]:.2f} now")
+    comparison = ratios.table(groups, values)
+    report = "\n\n".join(part for part in (text, comparison) if part)
+    print(f"\n{report}\n\nload average {os.getloadavg()[0]:.2f} now")
     path = result_path(arguments)
-    path.with_suffix(".md").write_text(f"{heading(header)}\n{whole}\n")
+    path.with_suffix(".md").write_text(f"{heading(header)}\n{report}\n")
     data = json.dumps({**header, "rows": tables.rows(values)}, indent=1)
     for target in (path.with_suffix(".json"), arguments.json):
         if target is not None:
             target.write_text(data)
-    if plots.is_possible():
-        for picture in plots.draw(groups, values, arguments.home / f"{path.stem}-plots", header["command"]):
-            print(picture)
+    if plots.is_available():
+        for plot in plots.draw(groups, values, arguments.home / f"{path.stem}-plots", header["command"]):
+            print(plot)
 
 
 def show(arguments: argparse.Namespace) -> int:
     path = result_path(arguments)
     if path.stem not in PLANS or not path.exists():
-        raise SystemExit(f"{path}: nothing has been measured there; plans are {', '.join(PLANS)}")
+        raise SystemExit(f"no results found at {path}; the plans are {', '.join(PLANS)}")
     header, found = read(path)
-    groups = with_compiled(chosen(PLANS[path.stem](), arguments), arguments)
+    groups = with_compiled(select_groups(PLANS[path.stem](), arguments), arguments)
     print(heading(header))
     finish(groups, header, found, arguments)
     return 0
@@ -197,23 +201,23 @@ def show(arguments: argparse.Namespace) -> int:
 
 def run_compare(arguments: argparse.Namespace) -> int:
     if not arguments.ref:
-        raise SystemExit("compare with what? make bench-compare BASE=<commit>")
+        raise SystemExit("compare needs a base commit: make bench-compare BASE=<commit>")
     try:
         base = compare.unpack(arguments.ref, arguments.home)
     except ValueError as error:
         raise SystemExit(str(error)) from error
-    groups = chosen(
+    groups = select_groups(
         compare.groups(base, compare.ROUNDS, arguments.transports.split(",")),
         arguments,
     )
-    code = f"{machine.code_of(CHECKOUT)}-{machine.code_of(base)}"
+    code = f"{machine.code_digest(CHECKOUT)}-{machine.code_digest(base)}"
     path = result_path(arguments)
     if arguments.fresh:
         path.unlink(missing_ok=True)
-    results = Results(path, head(arguments.home, groups), code)
+    results = Results(path, make_header(arguments.home, groups), code)
     print(heading(results.header), flush=True)
-    rounds.run(groups, results, sessions_of, arguments.home, say)
-    found = compare.ratios(groups, tables.values_of(groups, results.sessions))
+    rounds.run(groups, results, run_session, arguments.home, log)
+    found = compare.ratios(groups, tables.collect_values(groups, results.sessions))
     print("\n" + compare.report(found))
     return 1 if compare.is_slower(found) else 0
 

@@ -1,4 +1,4 @@
-"""Servers under test, each an operating-system process of its own, on loopback."""
+"""Run the servers under test as separate processes on the loopback interface."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from typing import Any
 from .subjects import CHECKOUT, Subject
 from .workloads import UnsupportedError
 
-ORDER_SECONDS = 120.0
+REQUEST_TIMEOUT = 120.0
 
 
 class WrongResultError(Exception):
-    """The servers do not hold what they must, so no figure of this round means anything."""
+    """The servers' states are incorrect, which invalidates the round's measurements."""
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of the loopback interface that nobody listens on right now."""
+    """Return ``count`` loopback ports that are currently unused."""
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
+        for sock in sockets:
+            sock.bind(("127.0.0.1", 0))
+        return [sock.getsockname()[1] for sock in sockets]
 
 
 class Server:
-    """A child process that takes orders (see orders.py)."""
+    """A server process, controlled through the protocol in control.py."""
 
     def __init__(self, subject: Subject, settings: dict[str, Any], stderr: Path) -> None:
         self.id: str = settings["id"]
@@ -44,7 +44,7 @@ class Server:
         self.start()
 
     def start(self) -> None:
-        """Start the process; ``wait_ready`` waits until the server knows a leader."""
+        """Start the process. Call ``wait_ready`` to wait until the server knows a leader."""
         self._received = b""
         with self._stderr.open("ab") as log:
             self.process = subprocess.Popen(
@@ -59,54 +59,56 @@ class Server:
         library = self.receive(60)["library"]
         checkout = self._subject.checkout
         if checkout and not Path(library).is_relative_to(checkout):
-            raise WrongResultError(f"server {self.id} took {library} and not the library in {checkout}")
+            raise WrongResultError(
+                f"server {self.id} imported {library} instead of the library in {checkout}"
+            )
 
-    def ask(self, do: str, limit: float = ORDER_SECONDS, **arguments: Any) -> Any:
-        """Have the server do something; return what it answers, raise what went wrong there."""
-        self.send(do, **arguments)
-        return self.receive(limit)
+    def call(self, method: str, timeout: float = REQUEST_TIMEOUT, **arguments: Any) -> Any:
+        """Send a request and return its result. See ``receive`` for the exceptions."""
+        self.send(method, **arguments)
+        return self.receive(timeout)
 
-    def send(self, do: str, **arguments: Any) -> None:
+    def send(self, method: str, **arguments: Any) -> None:
         assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps({"do": do, "with": arguments}).encode() + b"\n")
+        self.process.stdin.write(json.dumps({"do": method, "with": arguments}).encode() + b"\n")
         self.process.stdin.flush()
 
     def fileno(self) -> int:
-        """Readable when an answer, or a part of one, is there."""
+        """Return the descriptor of the response pipe, for use with ``select``."""
         assert self.process.stdout is not None
         return self.process.stdout.fileno()
 
-    def receive(self, limit: float) -> Any:
-        """The next answer.
+    def receive(self, timeout: float) -> Any:
+        """Return the result of the next response.
 
         Raises:
-            UnsupportedError: the library has no such operation.
-            RuntimeError: the order failed, the server died, or ``limit`` seconds have passed.
+            UnsupportedError: If the library does not support the operation.
+            RuntimeError: If the request fails, the server exits, or ``timeout`` seconds pass.
         """
-        end = time.monotonic() + limit
+        deadline = time.monotonic() + timeout
         while b"\n" not in self._received:
-            if not select.select([self], [], [], max(0.0, end - time.monotonic()))[0]:
-                raise RuntimeError(f"server {self.id} did not answer within {limit:g} s")
+            if not select.select([self], [], [], max(0.0, deadline - time.monotonic()))[0]:
+                raise RuntimeError(f"server {self.id} did not respond within {timeout:g} s")
             data = os.read(self.fileno(), 1 << 16)
             if not data:
-                raise RuntimeError(f"server {self.id} died; its log says:\n{self._log()}")
+                raise RuntimeError(f"server {self.id} exited; the end of its log:\n{self._log()}")
             self._received += data
         line, _, self._received = self._received.partition(b"\n")
-        answer = json.loads(line)
-        error: str | None = answer.get("error")
+        response = json.loads(line)
+        error: str | None = response.get("error")
         if error is None:
-            return answer["ok"]
+            return response["ok"]
         if error.startswith("unsupported: "):
             raise UnsupportedError(error.removeprefix("unsupported: "))
         raise RuntimeError(f"server {self.id}: {error}")
 
     def kill(self) -> None:
-        """SIGKILL; what the server had written to files stays."""
+        """Kill the process with SIGKILL. Its files are kept."""
         self.process.kill()
         self._reap()
 
     def close(self) -> None:
-        """Let it end by itself, and make sure that it does."""
+        """Shut the server down gracefully, and kill it if that takes too long."""
         assert self.process.stdin is not None
         try:
             self.process.stdin.close()
@@ -122,21 +124,21 @@ class Server:
             try:
                 pipe.close()
             except BrokenPipeError:
-                pass  # an order that it did not live to read
+                pass  # the server exited with an unread request in the pipe
 
     def _log(self) -> str:
         return self._stderr.read_text(errors="replace")[-2000:]
 
 
 class Cluster:
-    """Servers of one subject, and who leads them."""
+    """The server processes of one subject."""
 
     def __init__(
         self, subject: Subject, folder: Path, servers: int = 3, config: dict[str, Any] | None = None
     ) -> None:
         members = [[f"n{i + 1}", f"127.0.0.1:{port}"] for i, port in enumerate(free_ports(servers))]
         self.submitted = 0
-        """How many commands every server must have applied."""
+        """The number of commands that every server must have applied."""
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
         self.servers: list[Server] = []
@@ -169,64 +171,64 @@ class Cluster:
             server.kill()
 
     def leader(self) -> Server:
-        """The server that all agree on; asks until they do."""
-        end = time.monotonic() + 30
-        while time.monotonic() < end:
-            named = {server.ask("who_leads") for server in self.servers}
-            if len(named) == 1 and named != {None}:
-                id = named.pop()
+        """Poll until all servers agree on a leader, and return that server."""
+        deadline = time.monotonic() + 30
+        while time.monotonic() < deadline:
+            leaders = {server.call("who_leads") for server in self.servers}
+            if len(leaders) == 1 and leaders != {None}:
+                id = leaders.pop()
                 return next(server for server in self.servers if server.id == id)
             time.sleep(0.02)
-        raise RuntimeError("the servers do not agree on a leader")
+        raise RuntimeError("the servers did not agree on a leader within 30 s")
 
-    def run(self, leader: Server, limit: float = ORDER_SECONDS, **work: Any) -> dict[str, float]:
-        """Have the leader do some work; what it submits is accounted for."""
-        figures: dict[str, float] = leader.ask("run", limit, **work)
-        if work.get("operation", "apply") == "apply":
-            self.submitted += int(figures["submitted"])
-        return figures
+    def run(self, leader: Server, timeout: float = REQUEST_TIMEOUT, **workload_args: Any) -> dict[str, float]:
+        """Run a workload on the leader, add its commands to ``submitted``, and return its metrics."""
+        metrics: dict[str, float] = leader.call("run", timeout, **workload_args)
+        if workload_args.get("operation", "apply") == "apply":
+            self.submitted += int(metrics["submitted"])
+        return metrics
 
     def check_equal(self, exactly: bool = True, seconds: float = 60) -> int:
-        """Compare what all servers applied; return how many commands that is.
+        """Check that all servers applied the same commands, and return the number of commands.
 
         Args:
-            exactly: it must also be as many as were submitted.
+            exactly: Also require that number to equal ``submitted``.
 
         Raises:
-            WrongResultError: it is not.
+            WrongResultError: If the check fails.
         """
-        index = self.leader().ask("last_index")
+        index = self.leader().call("last_index")
         states = [
-            server.ask("applied", seconds + 10, index=index, seconds=seconds) for server in self.servers
+            server.call("applied", seconds + 10, index=index, seconds=seconds) for server in self.servers
         ]
         return check_states(states, self.submitted if exactly else None)
 
 
 def check_states(states: list[dict[str, int]], submitted: int | None) -> int:
-    """The count that all states share; see ``Cluster.check_equal``."""
+    """Return the command count that all ``states`` share. See ``Cluster.check_equal``."""
     if len({(state["count"], state["digest"]) for state in states}) != 1:
         raise WrongResultError(f"the servers differ: {states}")
     count = states[0]["count"]
     if submitted is not None and count != submitted:
-        raise WrongResultError(f"{submitted} commands were acknowledged, and {count} applied")
+        raise WrongResultError(f"{submitted} commands were acknowledged, but {count} were applied")
     return count
 
 
-def first_to_write(servers: list[Server], dead: str, limit: float) -> float:
-    """Have all of ``servers`` try to write; return the time (monotonic) of the first acknowledgement.
+def first_to_write(servers: list[Server], dead: str, timeout: float) -> float:
+    """Make all ``servers`` try to write, and return the monotonic time of the first acknowledgment.
 
     Raises:
-        RuntimeError: nobody could write within ``limit`` seconds.
+        RuntimeError: If no write succeeds within ``timeout`` seconds.
     """
     for server in servers:
-        server.send("write_when_leading", dead=dead, seconds=limit)
+        server.send("write_when_leading", dead=dead, seconds=timeout)
     first = math.inf
     waiting = list(servers)
     while waiting:
-        for server in select.select(waiting, [], [], limit + 10)[0] or waiting:
-            if server.receive(limit + 10):
+        for server in select.select(waiting, [], [], timeout + 10)[0] or waiting:
+            if server.receive(timeout + 10):
                 first = min(first, time.monotonic())
             waiting.remove(server)
     if first == math.inf:
-        raise RuntimeError("nobody could write")
+        raise RuntimeError("no server completed a write")
     return first

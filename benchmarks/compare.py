@@ -1,4 +1,4 @@
-"""This checkout against another one, in pairs of neighbouring rounds, with a verdict that knows the noise."""
+"""Compare this checkout with another commit, using paired rounds to separate real changes from noise."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from pathlib import Path
 
 from .plan import ONE, Group, clients, outstanding, tasks
 from .statistics import SLOWER, Ratio, paired_ratio, verdict
-from .subjects import CHECKOUT, OURS_GRPC, OURS_MEMORY, OURS_TCP
+from .subjects import CHECKOUT, PYRAFT_GRPC, PYRAFT_MEMORY, PYRAFT_TCP
 from .tables import Values, markdown
 
-TRANSPORTS = {"tcp": OURS_TCP, "grpc": OURS_GRPC, "memory": OURS_MEMORY}
+TRANSPORTS = {"tcp": PYRAFT_TCP, "grpc": PYRAFT_GRPC, "memory": PYRAFT_MEMORY}
 ROUNDS = 10
-MATTERS = 0.05
+THRESHOLD = 0.05
 CONFIDENCE = 0.99
-"""Of each interval: there are ten, and any of them may mislead."""
-WORKS = [ONE, clients(64), tasks(1024), outstanding(64), outstanding(1024)]
+"""The confidence level of each interval. It is high because a run has ten intervals, and each can be wrong."""
+CASES = [ONE, clients(64), tasks(1024), outstanding(64), outstanding(1024)]
 
 
-def groups(base: Path, rounds: int = ROUNDS, chosen: Sequence[str] = ("tcp", "grpc")) -> list[Group]:
-    """One group for each transport: the base and this checkout take turns at being first."""
+def groups(base: Path, rounds: int = ROUNDS, transports: Sequence[str] = ("tcp", "grpc")) -> list[Group]:
+    """Return one group per transport, with the base commit and this checkout as its subjects."""
     return [
         Group(
             f"compare-{name}",
@@ -34,19 +34,19 @@ def groups(base: Path, rounds: int = ROUNDS, chosen: Sequence[str] = ("tcp", "gr
                 replace(TRANSPORTS[name], checkout=str(CHECKOUT), label="this"),
             ],
             rounds,
-            WORKS,
+            CASES,
             seconds=1.0,
             warm_up=0.3,
         )
-        for name in chosen
+        for name in transports
     ]
 
 
 def unpack(ref: str, home: Path) -> Path:
-    """The library as it is in ``ref``, below ``home``.
+    """Extract the package at commit ``ref`` into a directory under ``home``, and return that directory.
 
     Raises:
-        ValueError: git does not know it.
+        ValueError: If ``ref`` is not a commit.
     """
     done = subprocess.run(
         ["git", "rev-parse", "--verify", "--quiet", f"{ref}^{{commit}}"],
@@ -55,65 +55,67 @@ def unpack(ref: str, home: Path) -> Path:
         text=True,
     )
     if done.returncode != 0:
-        raise ValueError(f"BASE={ref}: git knows no such commit")
+        raise ValueError(f"BASE must be a git commit, got {ref!r}")
     folder = home / f"base-{done.stdout.strip()[:12]}"
     if not folder.exists():
         packed = subprocess.run(
             ["git", "archive", ref, "pyraft"], cwd=CHECKOUT, capture_output=True, check=True
         )
-        unfinished = folder.with_suffix(".new")
-        shutil.rmtree(unfinished, ignore_errors=True)
+        temporary = folder.with_suffix(".new")
+        shutil.rmtree(temporary, ignore_errors=True)
         with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-            archive.extractall(unfinished, filter="data")
-        unfinished.rename(folder)
+            archive.extractall(temporary, filter="data")
+        temporary.rename(folder)
     return folder
 
 
 def unpack_wheel(wheel: Path, home: Path) -> Path:
-    """What ``wheel`` installs, below ``home``.
+    """Extract ``wheel`` into a directory under ``home``, and return that directory.
 
     Raises:
-        SystemExit: it cannot be read.
+        SystemExit: If the wheel is missing or invalid.
     """
     if not wheel.is_file():
-        raise SystemExit(f"{wheel}: there is no such wheel; make wheel-fast makes one in dist/")
+        raise SystemExit(f"{wheel}: wheel not found; make wheel-fast builds one in dist/")
     folder = home / f"wheel-{sha256(wheel.read_bytes()).hexdigest()[:12]}"
     if not folder.exists():
-        unfinished = folder.with_suffix(".new")
-        shutil.rmtree(unfinished, ignore_errors=True)
+        temporary = folder.with_suffix(".new")
+        shutil.rmtree(temporary, ignore_errors=True)
         try:
-            shutil.unpack_archive(wheel, unfinished, "zip")
+            shutil.unpack_archive(wheel, temporary, "zip")
         except shutil.ReadError as error:
-            raise SystemExit(f"{wheel}: this is no wheel: {error}") from error
-        unfinished.rename(folder)
+            raise SystemExit(f"{wheel}: invalid wheel: {error}") from error
+        temporary.rename(folder)
     return folder
 
 
 def ratios(found: Sequence[Group], values: Values) -> dict[str, Ratio]:
-    """By ``transport, work``: how many times as fast as the base this checkout is."""
-    made: dict[str, Ratio] = {}
+    """Return this checkout's speedup over the base, keyed by ``"transport, case title"``."""
+    result: dict[str, Ratio] = {}
     for group in found:
         base, this = group.subjects
-        for work in group.works:
-            sides = [values.get((group.name, work.name, each.name, work.figure), {}) for each in (base, this)]
+        for case in group.cases:
+            sides = [values.get((group.name, case.name, each.name, case.figure), {}) for each in (base, this)]
             pairs = [
                 (sides[0][round], sides[1][round]) for round in sorted(sides[0].keys() & sides[1].keys())
             ]
-            if work.figure != "per_second":
-                pairs = [(1 / before, 1 / after) for before, after in pairs]  # less time is faster
+            if case.figure != "per_second":
+                pairs = [(1 / before, 1 / after) for before, after in pairs]  # convert latency to speed
             if pairs:
-                made[f"{group.name.removeprefix('compare-')}, {work.title}"] = paired_ratio(pairs, CONFIDENCE)
-    return made
+                result[f"{group.name.removeprefix('compare-')}, {case.title}"] = paired_ratio(
+                    pairs, CONFIDENCE
+                )
+    return result
 
 
-def report(found: dict[str, Ratio], matters: float = MATTERS) -> str:
-    """For people; a ratio above 1 means that this checkout is faster."""
-    lines = [["this checkout / base, in speed", "ratio", "interval", "pairs", "verdict"]]
-    for what, ratio in found.items():
+def report(found: dict[str, Ratio], threshold: float = THRESHOLD) -> str:
+    """Format the ratios as a table. A ratio above 1 means that this checkout is faster."""
+    lines = [["speed, this checkout / base", "ratio", "interval", "pairs", "verdict"]]
+    for title, ratio in found.items():
         interval = f"{ratio.low:.3f}–{ratio.high:.3f} ({100 * ratio.confidence:.0f} %)"
-        lines.append([what, f"{ratio.estimate:.3f}", interval, str(ratio.pairs), verdict(ratio, matters)])
+        lines.append([title, f"{ratio.estimate:.3f}", interval, str(ratio.pairs), verdict(ratio, threshold)])
     return markdown(lines)
 
 
-def is_slower(found: dict[str, Ratio], matters: float = MATTERS) -> bool:
-    return any(verdict(ratio, matters) == SLOWER for ratio in found.values())
+def is_slower(found: dict[str, Ratio], threshold: float = THRESHOLD) -> bool:
+    return any(verdict(ratio, threshold) == SLOWER for ratio in found.values())

@@ -1,4 +1,4 @@
-"""What a figure depends on besides the code: the machine, its load, and the versions of everything."""
+"""Describe the environment of a run: the hardware, the system load and the software versions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .subjects import CHECKOUT
 
 
 def facts(home: Path, libraries: set[str]) -> dict[str, Any]:
-    """For the head of a report.  Takes a second: the disk below ``home`` is measured."""
+    """Return the facts for a report's header. This takes about a second, to measure the disk under ``home``."""
     found: dict[str, Any] = {
         "cores": os.cpu_count(),
         "cpu": _cpu_model(),
@@ -34,8 +34,8 @@ def facts(home: Path, libraries: set[str]) -> dict[str, Any]:
     return found
 
 
-def code_of(checkout: Path) -> str:
-    """Changes with the library's sources, and with the programs that measure it."""
+def code_digest(checkout: Path) -> str:
+    """Return a digest of the library's source in ``checkout`` and of the benchmark code."""
     digest = hashlib.sha256()
     for folder in (checkout / "pyraft", CHECKOUT / "benchmarks"):
         for source in sorted(folder.rglob("*")):
@@ -44,8 +44,8 @@ def code_of(checkout: Path) -> str:
     return digest.hexdigest()[:12]
 
 
-def commit_of(checkout: Path) -> str:
-    """As git describes it, with a + if files differ from it; empty outside of git."""
+def describe_commit(checkout: Path) -> str:
+    """Return ``git describe`` of the checkout, with a ``+`` if it is dirty, or an empty string without git."""
     try:
         done = subprocess.run(
             ["git", "describe", "--always", "--dirty=+"], cwd=checkout, capture_output=True, text=True
@@ -56,7 +56,7 @@ def commit_of(checkout: Path) -> str:
 
 
 def file_system(path: Path) -> str:
-    """Type of the file system that holds ``path``, such as ``ext4``; ``?`` if nobody says."""
+    """Return the type of the file system that holds ``path``, such as ``ext4``, or ``?`` if it is unknown."""
     try:
         mounts = Path("/proc/mounts").read_text().splitlines()
     except OSError:

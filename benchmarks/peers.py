@@ -1,4 +1,4 @@
-"""The other libraries: built and installed below benchmarks/results/, and found there again."""
+"""Build and install the libraries that pyraft is compared with, under benchmarks/results/."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ PYSYNCOBJ_VERSION = "0.3.17"
 
 
 class MissingPeerError(Exception):
-    """Another library is not there, and the text says how it gets there."""
+    """A library could not be built or installed."""
 
 
-def go_program() -> Path:
-    """The program with hashicorp/raft, built or not."""
-    return _built("hashicorp", "go")
+def go_binary() -> Path:
+    """Return the path of the hashicorp/raft server binary, which may not exist yet."""
+    return _binary_path("hashicorp", "go")
 
 
-def etcd_program() -> Path:
-    """The program with etcd's server and the load for stores, built or not."""
-    return _built("etcd", "go_stores")
+def etcd_binary() -> Path:
+    """Return the path of the binary that contains etcd and the load generator, which may not exist yet."""
+    return _binary_path("etcd", "go_stores")
 
 
 @cache
-def _built(name: str, folder: str) -> Path:
-    """Where the Go program of exactly these sources is."""
+def _binary_path(name: str, folder: str) -> Path:
+    """Return a binary path that includes a digest of the Go sources, so that a change causes a rebuild."""
     digest = hashlib.sha256()
     home = HERE / folder
     for source in sorted([*home.glob("*.go"), home / "go.mod", home / "go.sum"]):
@@ -40,69 +40,75 @@ def _built(name: str, folder: str) -> Path:
 
 
 def pysyncobj_python() -> Path:
-    """The interpreter of PySyncObj's environment, made or not."""
+    """Return the interpreter of PySyncObj's virtual environment, which may not exist yet."""
     return HOME / f"pysyncobj-{PYSYNCOBJ_VERSION}" / "bin" / "python"
 
 
-def is_there(library: str) -> bool:
-    """May servers of ``library`` be started?"""
+def is_available(library: str) -> bool:
+    """Return whether ``library`` has been built or installed."""
     if library == "hashicorp":
-        return go_program().is_file()
+        return go_binary().is_file()
     if library == "etcd":
-        return etcd_program().is_file()
+        return etcd_binary().is_file()
     return library != "pysyncobj" or pysyncobj_python().is_file()
 
 
 def provide(library: str) -> None:
-    """Build or install ``library`` unless it is there.
+    """Build or install ``library`` if necessary.
 
     Raises:
-        MissingPeerError: that did not work.
+        MissingPeerError: If the build or the installation fails.
     """
-    if is_there(library):
+    if is_available(library):
         return
     HOME.mkdir(parents=True, exist_ok=True)
     if library == "hashicorp":
-        _build_go(go_program(), "go")
+        _build_go(go_binary(), "go")
     elif library == "etcd":
-        _build_go(etcd_program(), "go_stores")
+        _build_go(etcd_binary(), "go_stores")
     else:
         _install_pysyncobj()
 
 
 def versions(library: str) -> dict[str, str]:
-    """What the peer is made of, as it says itself."""
+    """Return the versions of ``library`` and of its main dependencies."""
     if library == "hashicorp":
-        done = subprocess.run([str(go_program()), "versions"], capture_output=True, text=True, check=True)
+        done = subprocess.run([str(go_binary()), "versions"], capture_output=True, text=True, check=True)
         found: dict[str, str] = json.loads(done.stdout)["ok"]
         kept = ("go", "/raft", "/raft-boltdb/v2", "/raft-wal", "/raft-grpc-transport", "/bbolt", "/grpc")
         return {name: value for name, value in found.items() if name.endswith(kept)}
     if library == "etcd":
-        done = subprocess.run([str(etcd_program()), "versions"], capture_output=True, text=True, check=True)
+        done = subprocess.run([str(etcd_binary()), "versions"], capture_output=True, text=True, check=True)
         return dict(json.loads(done.stdout))
     return {"pysyncobj": PYSYNCOBJ_VERSION}
 
 
-def _build_go(program: Path, folder: str) -> None:
+def _build_go(binary: Path, folder: str) -> None:
     go = shutil.which("go")
     if go is None:
-        raise MissingPeerError("there is no Go here: install Go 1.24 or newer, or leave the peers in Go out")
+        raise MissingPeerError(
+            "go was not found: install Go 1.24 or newer, or exclude the Go subjects with --subjects"
+        )
     print("building the Go peer; the first time takes a minute or two", flush=True)
-    unfinished = program.with_suffix(".new")
-    _run([go, "build", "-o", str(unfinished), "."], HERE / folder, "the Go peer does not build")
-    unfinished.replace(program)
+    temporary = binary.with_suffix(".new")
+    _run([go, "build", "-o", str(temporary), "."], HERE / folder, "failed to build the Go peer")
+    temporary.replace(binary)
 
 
 def _install_pysyncobj() -> None:
-    print("installing PySyncObj into an environment of its own", flush=True)
+    print("installing PySyncObj into a separate virtual environment", flush=True)
     home = pysyncobj_python().parent.parent
-    unfinished = home.with_name(home.name + ".new")
-    shutil.rmtree(unfinished, ignore_errors=True)
+    temporary = home.with_name(home.name + ".new")
+    shutil.rmtree(temporary, ignore_errors=True)
     wanted = f"pysyncobj=={PYSYNCOBJ_VERSION}"
-    _run([sys.executable, "-m", "venv", str(unfinished)], HERE, "no environment for PySyncObj")
-    python = str(unfinished / "bin" / "python")
-    _run([python, "-m", "pip", "install", "--quiet", wanted], HERE, "PySyncObj cannot be installed")
-    unfinished.rename(home)
+    _run(
+        [sys.executable, "-m", "venv", str(temporary)],
+        HERE,
+        "failed to create a virtual environment for PySyncObj",
+    )
+    python = str(temporary / "bin" / "python")
+    _run([python, "-m", "pip", "install", "--quiet", wanted], HERE, "failed to install PySyncObj")
+    temporary.rename(home)
 
 
 def _run(command: list[str], folder: Path, failure: str) -> None:

@@ -1,4 +1,4 @@
-"""What is measured: groups of works, each on clusters of its own."""
+"""Benchmark plans. A plan is a list of groups, and a group runs its cases on each of its subjects."""
 
 from __future__ import annotations
 
@@ -7,34 +7,44 @@ import json
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from .subjects import EVERY, GO, MIXED, OURS, OURS_GRPC, OURS_TCP, PYSYNCOBJ, Subject, pure_of
+from .subjects import (
+    GO,
+    MIXED,
+    PYRAFT,
+    PYRAFT_GRPC,
+    PYRAFT_TCP,
+    PYSYNCOBJ,
+    SUBJECTS_BY_NAME,
+    Subject,
+    baselines_for,
+)
 
 SIZE = 128
 
 
 @dataclass(frozen=True)
-class Work:
-    """One load, and the figure of it that tables show."""
+class Case:
+    """A workload with its arguments, and the metric that the tables show for it."""
 
     name: str
     title: str
     workload: str
     arguments: dict[str, Any]
     figure: str = "per_second"
-    """``per_second``: more is better; else a time, of which less is better."""
+    """The metric to show. Higher is better for ``per_second``; the others are times, where lower is better."""
     libraries: tuple[str, ...] = ("pyraft", "hashicorp", "pysyncobj")
 
 
 @dataclass(frozen=True)
 class Group:
-    """Works that run one after the other on a fresh cluster: that is a session."""
+    """Cases that run in sequence on a fresh cluster. One such run, for one subject and round, is a session."""
 
     name: str
     subjects: list[Subject]
     rounds: int
-    works: list[Work] = field(default_factory=list)
+    cases: list[Case] = field(default_factory=list)
     kind: str = "load"
-    """Which function of sessions.py runs it."""
+    """The key of the function in ``sessions.KINDS`` that runs the group."""
     servers: int = 3
     seconds: float = 1.5
     warm_up: float = 0.4
@@ -42,32 +52,32 @@ class Group:
     options: dict[str, Any] = field(default_factory=dict)
 
     def digest(self) -> str:
-        """Changes with anything that would change what a session measures."""
+        """Return a digest of the settings that affect what a session measures."""
         own = {**asdict(replace(self, subjects=[])), "rounds": None}
         return hashlib.sha256(json.dumps(own, sort_keys=True).encode()).hexdigest()[:12]
 
 
-def clients(number: int, **more: Any) -> Work:
-    return Work(f"clients-{number}", f"{number:,} blocking clients", "clients", {"clients": number, **more})
+def clients(number: int, **more: Any) -> Case:
+    return Case(f"clients-{number}", f"{number:,} blocking clients", "clients", {"clients": number, **more})
 
 
-def outstanding(window: int) -> Work:
-    return Work(
+def outstanding(window: int) -> Case:
+    return Case(
         f"outstanding-{window}", f"one producer, {window:,} outstanding", "outstanding", {"window": window}
     )
 
 
-def tasks(number: int) -> Work:
+def tasks(number: int) -> Case:
     title = f"{number:,} asyncio tasks"
-    return Work(f"tasks-{number}", title, "tasks", {"clients": number}, libraries=("pyraft",))
+    return Case(f"tasks-{number}", title, "tasks", {"clients": number}, libraries=("pyraft",))
 
 
-ONE = Work("one", "one at a time, p50", "clients", {"clients": 1}, "p50_us")
+ONE = Case("one", "one at a time, p50", "clients", {"clients": 1}, "p50_us")
 BUSY = [
-    Work(
+    Case(
         "busy", "one at a time, p50, beside a busy thread", "clients", {"clients": 1, "busy": True}, "p50_us"
     ),
-    Work(
+    Case(
         "busy-switching",
         "the same with sys.setswitchinterval(0.0005)",
         "clients",
@@ -77,7 +87,7 @@ BUSY = [
     ),
 ]
 READS = [
-    Work(
+    Case(
         f"{operation}-{number}",
         f"{operation}, {'one at a time, p50' if number == 1 else f'{number} blocking clients'}",
         "clients",
@@ -93,56 +103,73 @@ LOAD += [tasks(number) for number in (256, 1024, 4096)]
 LOAD += [outstanding(window) for window in (64, 1024, 8192)]
 
 
-def sizes() -> list[Work]:
-    """Latency and throughput of commands from 16 bytes to 256 KiB, at most 8 MiB of them on their way."""
-    works = []
+def sizes() -> list[Case]:
+    """Return latency and throughput cases for commands of 16 bytes to 256 KiB, with at most 8 MiB
+    outstanding.
+    """
+    cases = []
     for size in (16, 128, 1024, 16 * 1024, 256 * 1024):
         text = f"{size:,} B" if size < 1024 else f"{size // 1024:,} KiB"
         window = min(1024, 8 * 1024 * 1024 // size)
-        works += [
+        cases += [
             replace(ONE, name=f"one-{size}b", title=f"{text}: one at a time, p50"),
             replace(
                 outstanding(window), name=f"outstanding-{size}b", title=f"{text}: {window:,} outstanding"
             ),
             replace(clients(64), name=f"clients-{size}b", title=f"{text}: 64 blocking clients"),
         ]
-        for place in (-3, -2, -1):
-            works[place] = replace(works[place], arguments={**works[place].arguments, "size": size})
-    return works
+        for i in (-3, -2, -1):
+            cases[i] = replace(cases[i], arguments={**cases[i].arguments, "size": size})
+    return cases
 
 
 def ours() -> list[Group]:
-    """About two minutes: this library alone."""
-    load = [work for work in LOAD if work.name not in ("clients-1024", "clients-4096", "tasks-256")]
+    """Return the plan that measures pyraft only, which takes about two minutes."""
+    load = [case for case in LOAD if case.name not in ("clients-1024", "clients-4096", "tasks-256")]
     return [
-        Group("idle", [OURS_TCP, OURS_GRPC], 1, kind="idle", options={"seconds": 8}),
-        Group("load", [OURS_TCP, OURS_GRPC], 3, [*load, *BUSY], seconds=0.5, warm_up=0.2),
-        Group("length", [OURS_TCP], 1, kind="length", seconds=1.0, options={"lengths": [10_000, 300_000]}),
+        Group("idle", [PYRAFT_TCP, PYRAFT_GRPC], 1, kind="idle", options={"seconds": 8}),
+        Group("load", [PYRAFT_TCP, PYRAFT_GRPC], 3, [*load, *BUSY], seconds=0.5, warm_up=0.2),
+        Group("length", [PYRAFT_TCP], 1, kind="length", seconds=1.0, options={"lengths": [10_000, 300_000]}),
     ]
 
 
 def with_peers() -> list[Group]:
-    """Under 40 minutes: the other libraries beside it."""
-    scaled = [OURS_TCP, OURS_GRPC, EVERY["hashicorp-boltdb-tcp-tuned"], EVERY["hashicorp-wal-tcp-tuned"]]
+    """Return the plan that compares pyraft with other libraries, which takes under 40 minutes."""
+    scaled = [
+        PYRAFT_TCP,
+        PYRAFT_GRPC,
+        SUBJECTS_BY_NAME["hashicorp-boltdb-tcp-tuned"],
+        SUBJECTS_BY_NAME["hashicorp-wal-tcp-tuned"],
+    ]
     return [
-        Group("load", [*OURS, *GO, PYSYNCOBJ], 3, [*LOAD, READS[0], BUSY[0]], seconds=1.2),
+        Group("load", [*PYRAFT, *GO, PYSYNCOBJ], 3, [*LOAD, READS[0], BUSY[0]], seconds=1.2),
         *scaling(scaled, (1, 3, 5, 7), 3),
         failover(4),
     ]
 
 
 def everything() -> list[Group]:
-    """Hours."""
-    all_subjects = list(EVERY.values())
-    some = [OURS_TCP, OURS_GRPC, EVERY["hashicorp-boltdb-tcp-tuned"], EVERY["hashicorp-wal-tcp-tuned"]]
+    """Return the full plan, which takes several hours."""
+    all_subjects = list(SUBJECTS_BY_NAME.values())
+    some = [
+        PYRAFT_TCP,
+        PYRAFT_GRPC,
+        SUBJECTS_BY_NAME["hashicorp-boltdb-tcp-tuned"],
+        SUBJECTS_BY_NAME["hashicorp-wal-tcp-tuned"],
+    ]
     no_snapshots = {"snapshot_threshold": 1 << 40}
     lengths = [10**4, 10**5, 10**6, 10**7]
     return [
-        Group("idle", [*OURS, EVERY["hashicorp-boltdb-tcp"], EVERY["hashicorp-boltdb-grpc"]], 3, kind="idle"),
+        Group(
+            "idle",
+            [*PYRAFT, SUBJECTS_BY_NAME["hashicorp-boltdb-tcp"], SUBJECTS_BY_NAME["hashicorp-boltdb-grpc"]],
+            3,
+            kind="idle",
+        ),
         Group("load", all_subjects, 5, [*LOAD, *READS, *BUSY], seconds=4, warm_up=1),
-        Group("lease-reads", OURS, 3, READS, seconds=2, config={"lease_reads": True}),
-        *scaling([*OURS, *GO], (1, 3, 5, 7), 3),
-        Group("sizes", [*OURS, *GO], 3, sizes(), seconds=3, warm_up=1),
+        Group("lease-reads", PYRAFT, 3, READS, seconds=2, config={"lease_reads": True}),
+        *scaling([*PYRAFT, *GO], (1, 3, 5, 7), 3),
+        Group("sizes", [*PYRAFT, *GO], 3, sizes(), seconds=3, warm_up=1),
         failover(20),
         Group("length", some, 3, kind="length", seconds=4, config=no_snapshots, options={"lengths": lengths}),
         Group("restart", some, 3, kind="restart", config=no_snapshots, options={"lengths": lengths[:3]}),
@@ -154,24 +181,26 @@ def everything() -> list[Group]:
 
 
 def scaling(subjects: list[Subject], servers: tuple[int, ...], rounds: int) -> list[Group]:
-    works = [ONE, clients(256), outstanding(1024)]
-    return [Group(f"servers-{number}", subjects, rounds, works, servers=number) for number in servers]
+    cases = [ONE, clients(256), outstanding(1024)]
+    return [Group(f"servers-{number}", subjects, rounds, cases, servers=number) for number in servers]
 
 
 def failover(rounds: int) -> Group:
-    """The leader is killed five times in each session; everybody's timeouts are a second."""
-    go = [EVERY[f"hashicorp-boltdb-{transport}"] for transport in ("tcp", "grpc")]
+    """Return a group that kills the leader five times per session, with one-second timeouts in every library."""
+    go = [SUBJECTS_BY_NAME[f"hashicorp-boltdb-{transport}"] for transport in ("tcp", "grpc")]
     timeouts = {"heartbeat_timeout": 1.0, "election_timeout": 1.0, "leader_lease_timeout": 0.5}
-    subjects = [OURS_TCP, OURS_GRPC, *go, PYSYNCOBJ]
+    subjects = [PYRAFT_TCP, PYRAFT_GRPC, *go, PYSYNCOBJ]
     return Group("failover", subjects, rounds, kind="failover", config=timeouts, options={"kills": 5})
 
 
 def catching_up() -> list[Group]:
-    """Ten minutes: what writes notice of a follower that is a million entries behind."""
+    """Return the plan that measures write latency while a follower catches up on a million entries (ten
+    minutes).
+    """
     return [
         Group(
             "disturbed",
-            [OURS_TCP, OURS_GRPC],
+            [PYRAFT_TCP, PYRAFT_GRPC],
             3,
             kind="disturbed",
             seconds=4,
@@ -182,10 +211,10 @@ def catching_up() -> list[Group]:
 
 
 def mixed() -> list[Group]:
-    """Five minutes: clusters of both libraries beside those of one."""
-    pure = {subject.name: subject for each in MIXED for subject in pure_of(each)}
-    works = [ONE, clients(64), outstanding(1024)]
-    return [Group("mixed", [*pure.values(), *MIXED], 3, works, seconds=1.5)]
+    """Return the plan that compares mixed pyraft and Go clusters with single-library ones (five minutes)."""
+    pure = {subject.name: subject for each in MIXED for subject in baselines_for(each)}
+    cases = [ONE, clients(64), outstanding(1024)]
+    return [Group("mixed", [*pure.values(), *MIXED], 3, cases, seconds=1.5)]
 
 
 PLANS = {"mixed": mixed, "ours": ours, "peers": with_peers, "all": everything, "catch-up": catching_up}

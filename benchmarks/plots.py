@@ -1,4 +1,4 @@
-"""Pictures of a run's tables.  Needs matplotlib, which nothing else here does."""
+"""Plot benchmark results. This is the only module that needs matplotlib."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .plan import Group
 from .subjects import Subject
 from .tables import Values, failover_seconds
 
-_COLOURS = {
+_COLORS = {
     "lmdb": "tab:blue",
     "memory": "tab:cyan",
     "boltdb": "tab:orange",
@@ -22,7 +22,7 @@ _COLOURS = {
 }
 
 
-def is_possible() -> bool:
+def is_available() -> bool:
     try:
         import matplotlib
     except ImportError:
@@ -31,10 +31,10 @@ def is_possible() -> bool:
 
 
 def draw(groups: Sequence[Group], values: Values, folder: Path, command: str) -> list[Path]:
-    """Write every picture that there are figures for; return their paths.
+    """Write each plot that has data, and return the paths of the files.
 
     Args:
-        command: what made the figures; it stands below each picture.
+        command: The command that produced the results, shown as a caption.
     """
     import matplotlib
 
@@ -42,7 +42,7 @@ def draw(groups: Sequence[Group], values: Values, folder: Path, command: str) ->
     from matplotlib import pyplot
 
     made = []
-    for name, plot in PICTURES.items():
+    for name, plot in PLOTS.items():
         figure, axes = pyplot.subplots(figsize=(10, 5.5))
         if plot(axes, groups, values):
             axes.grid(True, alpha=0.3)
@@ -71,8 +71,10 @@ def throughput_over_clients(axes: Any, groups: Sequence[Group], values: Values) 
                 f"{subject.title}, asyncio tasks",
                 "x" if subject.transport == "tcp" else "+",
             )
-    axes.set(xscale="log", yscale="log", xlabel="clients, each waiting for its own command")
-    axes.set(ylabel="commands per second", title="Throughput over clients: 3 servers, 128-byte commands")
+    axes.set(xscale="log", yscale="log", xlabel="concurrent clients, each waiting for its own command")
+    axes.set(
+        ylabel="commands per second", title="Throughput by number of clients: 3 servers, 128-byte commands"
+    )
     return _legend(axes)
 
 
@@ -86,7 +88,7 @@ def latency_over_load(axes: Any, groups: Sequence[Group], values: Values) -> boo
         points = [(rate, times[number] / 1000) for number, rate in rates if number in times]
         _line(axes, points, subject)
     axes.set(xscale="log", yscale="log", xlabel="commands per second", ylabel="p50 latency, milliseconds")
-    axes.set(title="Latency over load: 16 to 4,096 blocking clients")
+    axes.set(title="Latency versus throughput: 16 to 4,096 blocking clients")
     return _legend(axes)
 
 
@@ -98,13 +100,13 @@ def scaling_with_servers(axes: Any, groups: Sequence[Group], values: Values) -> 
         for group in scaled:
             best = [
                 median(by_round.values())
-                for (name, _, whose, figure), by_round in values.items()
-                if (name, whose, figure) == (group.name, subject.name, "per_second")
+                for (name, _, subject_name, figure), by_round in values.items()
+                if (name, subject_name, figure) == (group.name, subject.name, "per_second")
             ]
             if best:
                 points.append((float(group.servers), max(best)))
         _line(axes, points, subject)
-    axes.set(xlabel="servers", ylabel="commands per second, largest", title="Throughput over servers")
+    axes.set(xlabel="servers", ylabel="peak commands per second", title="Throughput by cluster size")
     axes.set(yscale="log", xticks=sorted({group.servers for group in scaled}))
     return _legend(axes)
 
@@ -115,14 +117,14 @@ def scaling_with_size(axes: Any, groups: Sequence[Group], values: Values) -> boo
         return False
     for subject in group.subjects:
         points = [
-            (float(work.arguments["size"]), median(by_round.values()) * work.arguments["size"] / 1e6)
-            for work in group.works
-            if work.name.startswith("outstanding")
-            and (by_round := values.get((group.name, work.name, subject.name, "per_second")))
+            (float(case.arguments["size"]), median(by_round.values()) * case.arguments["size"] / 1e6)
+            for case in group.cases
+            if case.name.startswith("outstanding")
+            and (by_round := values.get((group.name, case.name, subject.name, "per_second")))
         ]
         _line(axes, points, subject)
-    axes.set(xscale="log", yscale="log", xlabel="bytes of a command", ylabel="MB of commands per second")
-    axes.set(title="Throughput over size: one producer")
+    axes.set(xscale="log", yscale="log", xlabel="command size, bytes", ylabel="MB of commands per second")
+    axes.set(title="Throughput by command size: one producer")
     return _legend(axes)
 
 
@@ -141,7 +143,7 @@ def failover(axes: Any, groups: Sequence[Group], values: Values) -> bool:
     return True
 
 
-PICTURES: dict[str, Callable[[Any, Sequence[Group], Values], bool]] = {
+PLOTS: dict[str, Callable[[Any, Sequence[Group], Values], bool]] = {
     "throughput-over-clients": throughput_over_clients,
     "latency-over-load": latency_over_load,
     "scaling-with-servers": scaling_with_servers,
@@ -162,27 +164,30 @@ def _points(
     group: Group, subject: Subject, values: Values, workload: str, figure: str
 ) -> list[tuple[float, float]]:
     points = []
-    for work in group.works:
-        by_round = values.get((group.name, work.name, subject.name, figure))
-        if work.workload == workload and work.name.startswith(f"{workload}-") and by_round:
-            points.append((float(work.arguments["clients"]), median(by_round.values())))
+    for case in group.cases:
+        by_round = values.get((group.name, case.name, subject.name, figure))
+        if case.workload == workload and case.name.startswith(f"{workload}-") and by_round:
+            points.append((float(case.arguments["clients"]), median(by_round.values())))
     return points
 
 
 def _line(
     axes: Any, points: list[tuple[float, float]], subject: Subject, label: str = "", marker: str = ""
 ) -> None:
-    """Colour: the store; marker: the transport; thick: this library; dashed: the others at their defaults;
-    dotted: our compiled core."""
+    """Draw one subject's line.
+
+    The color identifies the log store and the marker the transport. Lines are thick for pyraft, dotted for
+    its compiled core, and dashed for other libraries at their default settings.
+    """
     if not points:
         return
-    is_ours = subject.library == "pyraft"
-    style = "-" if is_ours or subject.tuned else "--"
+    is_pyraft = subject.library == "pyraft"
+    style = "-" if is_pyraft or subject.tuned else "--"
     axes.plot(
         *zip(*points, strict=True),
         linestyle=":" if subject.label else style,
-        color=_COLOURS[subject.store],
-        linewidth=2.4 if is_ours else 1.2,
+        color=_COLORS[subject.store],
+        linewidth=2.4 if is_pyraft else 1.2,
         marker=marker or {"tcp": "o", "grpc": "s"}[subject.transport],
         markersize=5,
         label=label or subject.title,
@@ -190,7 +195,7 @@ def _line(
 
 
 def _legend(axes: Any) -> bool:
-    """Whether there is anything in the picture."""
+    """Add a legend if the plot has any lines, and return whether it has."""
     if not axes.get_legend_handles_labels()[0]:
         return False
     axes.legend(fontsize=7, loc="center left", bbox_to_anchor=(1.01, 0.5))

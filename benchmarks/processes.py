@@ -1,4 +1,4 @@
-"""What the kernel counts of a process, of a disk and of the loopback interface.  Empty where there is no /proc."""
+"""Read kernel counters for processes, disks and the loopback interface. They are available on Linux only."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import sys
 from pathlib import Path
 
 _TICKS = os.sysconf("SC_CLK_TCK") if hasattr(os, "sysconf") else 100
-_SECTOR_BYTES = 512  # whatever the disk's own may be
+_SECTOR_BYTES = 512  # the kernel's unit, regardless of the disk's sector size
 HAS_PROC = sys.platform == "linux"
 
 
-def process_figures(pid: int) -> dict[str, float]:
-    """CPU seconds, and anonymous memory in bytes."""
+def process_metrics(pid: int) -> dict[str, float]:
+    """Return a process's CPU seconds and anonymous memory in bytes, or an empty dict without /proc."""
     if not HAS_PROC:
         return {}
     home = Path(f"/proc/{pid}")
@@ -24,21 +24,21 @@ def process_figures(pid: int) -> dict[str, float]:
 
 
 def disk_bytes(folder: Path) -> float | None:
-    """Bytes written since the machine started to the disk that ``folder`` is on, by everybody.
+    """Return the bytes that all processes have written since boot to the disk that holds ``folder``.
 
-    What /proc says of a process is of no use: it counts the whole piece of the page cache in which a byte
-    changed, which may be half a MiB.
+    The per-process counter in /proc is unsuitable: it counts the whole page cache folio around a changed
+    byte, which can be 512 KiB.
     """
     device = os.stat(folder).st_dev
     try:
         counts = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()
     except OSError:
-        return None  # in memory, or not Linux
+        return None  # an in-memory file system, or not Linux
     return float(counts[6]) * _SECTOR_BYTES
 
 
 def loopback_bytes() -> float | None:
-    """Bytes sent over the loopback interface since the machine started, by everybody."""
+    """Return the bytes that all processes have sent over the loopback interface since boot."""
     if not HAS_PROC:
         return None
     for line in Path("/proc/net/dev").read_text().splitlines():

@@ -1,6 +1,6 @@
-"""One PySyncObj server as a process of its own: it takes orders (orders.py) as server.py does.
+"""A PySyncObj server process that implements the control protocol in control.py.
 
-Runs in an environment that has PySyncObj and not pyraft.
+It runs in a virtual environment that contains PySyncObj but not pyraft.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from typing import Any
 
 from pysyncobj import SyncObj, SyncObjConf, replicated
 
-from .orders import answer, obey
+from .control import respond, serve_requests
 from .workloads import WORKLOADS, commands
 
 SETTINGS = json.loads(sys.argv[1])
 
 
-class Tally(SyncObj):
-    """Counts commands and chains their bytes, so that servers can be compared."""
+class ChecksumFSM(SyncObj):
+    """A state machine that keeps a count and a running checksum of its commands, for comparing servers."""
 
     def __init__(self, own: str, others: list[str], conf: SyncObjConf) -> None:
         super().__init__(own, others, conf)
         self.__state = (0, 0)
 
     @replicated
-    def take(self, command: bytes) -> int:
+    def record(self, command: bytes) -> int:
         count, digest = self.__state
         self.__state = (count + 1, zlib.crc32(command, digest))
         return count + 1
@@ -39,60 +39,62 @@ class Tally(SyncObj):
         return self.__state
 
 
-class Library:
-    """PySyncObj behind the one method that the loads use."""
+class Adapter:
+    """An adapter that gives PySyncObj the ``apply`` method that the workloads call."""
 
-    def __init__(self, tally: Tally) -> None:
-        self._tally = tally
+    def __init__(self, fsm: ChecksumFSM) -> None:
+        self._fsm = fsm
 
     def apply(self, command: bytes) -> Future[int]:
         future: Future[int] = Future()
 
         def done(result: Any, error: int) -> None:
             if error:
-                future.set_exception(RuntimeError(f"PySyncObj refused or lost it: reason {error}"))
+                future.set_exception(
+                    RuntimeError(f"PySyncObj failed to apply the command: error code {error}")
+                )
             else:
                 future.set_result(result)
 
-        self._tally.take(command, callback=done)
+        self._fsm.record(command, callback=done)
         return future
 
 
-class Orders:
-    """What may be asked of this server."""
+class RequestHandler:
+    """The requests that the benchmark driver can send. Method names are part of the protocol."""
 
-    def __init__(self, tally: Tally, ids: dict[str, str]) -> None:
-        self._tally = tally
+    def __init__(self, fsm: ChecksumFSM, ids: dict[str, str]) -> None:
+        self._fsm = fsm
         self._ids = ids
 
     def who_leads(self) -> str | None:
-        leader = self._tally._getLeader()
+        leader = self._fsm._getLeader()
         return None if leader is None else self._ids[str(leader)]
 
     def run(self, workload: str, **arguments: Any) -> dict[str, float]:
-        return WORKLOADS[workload](Library(self._tally), **arguments)
+        return WORKLOADS[workload](Adapter(self._fsm), **arguments)
 
     def last_index(self) -> int:
-        """How many commands this server has applied: there is no barrier, but also none on its way."""
-        return self._tally.state()[0]
+        """Return the number of applied commands. PySyncObj has no barrier, but no command is in flight here."""
+        return self._fsm.state()[0]
 
     def applied(self, index: int, seconds: float) -> dict[str, int]:
-        end = time.monotonic() + seconds
-        while self._tally.state()[0] < index:
-            if time.monotonic() > end:
-                raise TimeoutError(f"applied {self._tally.state()[0]} of {index} in time")
+        deadline = time.monotonic() + seconds
+        while self._fsm.state()[0] < index:
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"timed out after applying {self._fsm.state()[0]} of {index} commands")
             time.sleep(0.002)
-        count, digest = self._tally.state()
+        count, digest = self._fsm.state()
         return {"count": count, "digest": digest}
 
     def snapshot(self) -> None:
-        self._tally.forceLogCompaction()
+        self._fsm.forceLogCompaction()
         time.sleep(1)
 
     def write_when_leading(self, dead: str, seconds: float) -> bool:
-        library, make = Library(self._tally), commands(1 << 40, 128)
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
+        library, make = Adapter(self._fsm), commands(1 << 40, 128)
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
             leader = self.who_leads()
             if leader == SETTINGS["id"]:
                 try:
@@ -103,7 +105,7 @@ class Orders:
             if leader not in (None, dead):
                 return False
             time.sleep(0.002)
-        raise TimeoutError("nobody leads in time")
+        raise TimeoutError("timed out waiting for a new leader")
 
 
 def main() -> None:
@@ -111,7 +113,7 @@ def main() -> None:
     own = members.pop(SETTINGS["id"])
     folder = Path(SETTINGS["path"])
     folder.mkdir(parents=True, exist_ok=True)
-    # Its defaults, apart from the election timeouts, which are the others'.
+    # Use PySyncObj's defaults, except for the election timeouts, which match the other libraries'.
     timeout = SETTINGS["config"].get("election_timeout", 1.0)
     ready = threading.Event()
     conf = SyncObjConf(
@@ -121,11 +123,11 @@ def main() -> None:
         raftMaxTimeout=2 * timeout,
         onReady=ready.set,
     )
-    tally = Tally(own, list(members.values()), conf)
+    fsm = ChecksumFSM(own, list(members.values()), conf)
     ready.wait(30)
-    answer(ok={"library": "PySyncObj"})
-    obey(Orders(tally, {address: id for id, address in SETTINGS["members"]}))
-    tally.destroy()
+    respond(ok={"library": "PySyncObj"})
+    serve_requests(RequestHandler(fsm, {address: id for id, address in SETTINGS["members"]}))
+    fsm.destroy()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Where sessions are kept: a file that a run adds to, so that it can go on where it stopped."""
+"""Store session results in an append-only file, so that an interrupted run can resume."""
 
 from __future__ import annotations
 
@@ -8,19 +8,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-Figures = dict[str, dict[str, float]]
+Metrics = dict[str, dict[str, float]]
 
 
 @dataclass(frozen=True)
 class Session:
-    """What one subject did in one round of one group, or why the round is void."""
+    """The metrics of one subject in one round of a group. If the session is invalid, ``void`` gives the
+    reason.
+    """
 
     group: str
     subject: str
     round: int
     digest: str
-    """Of the group's definition: another definition measures something else."""
-    figures: Figures
+    """The digest of the group's settings. Sessions with different digests are not comparable."""
+    figures: Metrics
     void: str = ""
 
     @property
@@ -29,15 +31,15 @@ class Session:
 
 
 class Results:
-    """A JSON-lines file: the machine and the code first, then one session on each line."""
+    """A JSON Lines file with a header line, followed by one line per session."""
 
     def __init__(self, path: Path, header: dict[str, Any], code: str) -> None:
-        """Open ``path``; go on with what is in it if it measured the same code, else begin anew.
+        """Open ``path``, keeping its sessions if they measured the same code.
 
         Args:
-            header: the machine's facts.
-            code: changes with the library that is measured.  Figures of two different ones are
-                never put into one table; the older file is kept under another name.
+            header: The description of the machine.
+            code: A digest of the code under test. If the file has a different digest, it is renamed and a new
+                file is started, so that a table never mixes two versions.
         """
         self.path = path
         self.header = {"code": code, **header}
@@ -48,11 +50,11 @@ class Results:
             if found.get("code") == code:
                 self.header, self.sessions = found, sessions
             else:
-                path.rename(_unused(path))
+                path.rename(_unused_path(path))
         self._rewrite()
 
     def done(self, group: str, subject: str, round: int, digest: str) -> bool:
-        """Is there a session that is not void?"""
+        """Return whether a valid session with this key has been recorded."""
         key = (group, subject, round, digest)
         return any(session.key == key and not session.void for session in self.sessions)
 
@@ -62,19 +64,19 @@ class Results:
             file.write(_line(session))
 
     def _rewrite(self) -> None:
-        """Without the half line that a killed run may have left."""
+        """Rewrite the file, dropping any partial line that a killed run left."""
         text = json.dumps(self.header) + "\n" + "".join(_line(session) for session in self.sessions)
         self.path.write_text(text)
 
 
 def read(path: Path) -> tuple[dict[str, Any], list[Session]]:
-    """The header and the sessions of a file; a line that is not whole is left out."""
-    lines = list(_whole_lines(path))
+    """Return the header and the sessions in a results file, ignoring an incomplete last line."""
+    lines = list(_complete_lines(path))
     header = lines[0] if lines else {}
     return header, [Session(**line) for line in lines[1:]]
 
 
-def _whole_lines(path: Path) -> Iterator[dict[str, Any]]:
+def _complete_lines(path: Path) -> Iterator[dict[str, Any]]:
     for line in path.read_text().splitlines():
         try:
             yield json.loads(line)
@@ -86,7 +88,7 @@ def _line(session: Session) -> str:
     return json.dumps(vars(session)) + "\n"
 
 
-def _unused(path: Path) -> Path:
+def _unused_path(path: Path) -> Path:
     number = 1
     while True:
         other = path.with_name(f"{path.stem}.{number}{path.suffix}")

@@ -1,4 +1,4 @@
-"""The order of things: rounds alternate between subjects, and a wrong result voids a round."""
+"""Schedule sessions so that subjects alternate, and retry sessions that fail."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from .plan import Group
-from .results import Figures, Results, Session
+from .results import Metrics, Results, Session
 from .subjects import Subject
 
-Measure = Callable[[Group, Subject, int, Path], Figures]
+Measure = Callable[[Group, Subject, int, Path], Metrics]
 
 ATTEMPTS = 3
 
 
 def order(groups: list[Group]) -> Iterator[tuple[Group, int, Subject]]:
-    """Every session of a plan.
+    """Yield the sessions of a plan in the order in which they run.
 
-    Within a group a round goes once through all subjects, each time from another one on, so that
-    what the machine does meanwhile meets all of them alike.
+    Each round runs every subject once and starts with a different one, so that background load affects all
+    subjects equally.
     """
     for group in groups:
         for round in range(group.rounds):
@@ -35,26 +35,28 @@ def run(
     results: Results,
     measure: Measure,
     home: Path,
-    tell: Callable[[str], None] = print,
+    log: Callable[[str], None] = print,
 ) -> list[Session]:
-    """Every session that is not in ``results`` yet; return those that stayed void after ``ATTEMPTS``.
+    """Run each session that is not yet in ``results``, and return those that failed ``ATTEMPTS`` times.
 
     Args:
-        home: where the servers' folders are made, and removed again.
+        home: The parent of the servers' temporary data directories.
     """
     missing = []
     for group, round, subject in order(groups):
         if results.done(group.name, subject.name, round, group.digest()):
             continue
-        began = time.monotonic()
+        start = time.monotonic()
         session = _attempt(group, subject, round, results, measure, home)
-        took = time.monotonic() - began
-        said = (
+        elapsed = time.monotonic() - start
+        summary = (
             f"VOID: {session.void.strip().splitlines()[-1]}"
             if session.void
-            else _short(group, session.figures)
+            else _summarize(group, session.figures)
         )
-        tell(f"[{took:5.1f} s] {group.name}, round {round + 1} of {group.rounds}, {subject.name}: {said}")
+        log(
+            f"[{elapsed:5.1f} s] {group.name}, round {round + 1} of {group.rounds}, {subject.name}: {summary}"
+        )
         if session.void:
             missing.append(session)
     return missing
@@ -65,26 +67,26 @@ def _attempt(
 ) -> Session:
     for _ in range(ATTEMPTS):
         folder = Path(tempfile.mkdtemp(prefix="running-", dir=home))
-        figures: Figures = {}
+        metrics: Metrics = {}
         void = ""
         try:
-            figures = measure(group, subject, round, folder)
+            metrics = measure(group, subject, round, folder)
         except Exception as error:
             void = f"{type(error).__name__}: {error}"
         finally:
             shutil.rmtree(folder, ignore_errors=True)
-        session = Session(group.name, subject.name, round, group.digest(), figures, void)
+        session = Session(group.name, subject.name, round, group.digest(), metrics, void)
         results.add(session)
         if not void:
             break
     return session
 
 
-def _short(group: Group, figures: Figures) -> str:
-    """The figure of each work that tables show, so that a long run shows where it is."""
-    shown = {work.name: work.figure for work in group.works}
+def _summarize(group: Group, metrics: Metrics) -> str:
+    """Format the main metric of each case for a progress line."""
+    shown = {case.name: case.figure for case in group.cases}
     parts = []
-    for name, values in figures.items():
+    for name, values in metrics.items():
         for figure in (shown.get(name, ""), "seconds", "core_percent", "per_second", "failed"):
             if figure in values:
                 parts.append(f"{name} {_number(values[figure])}" if figure != "failed" else f"{name} FAILED")

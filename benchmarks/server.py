@@ -1,4 +1,4 @@
-"""One pyraft server as a process of its own: it takes orders (orders.py), and ends when its input does."""
+"""A pyraft server process that implements the control protocol in control.py and exits at end of input."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ import time
 import zlib
 from typing import Any, BinaryIO
 
-from .orders import answer, obey
-from .steps import Marks, call_one_by_one, watch
+from .control import respond, serve_requests
+from .steps import Marks, call_one_by_one, instrument
 from .workloads import WORKLOADS, commands
 
 SETTINGS = json.loads(sys.argv[1]) if __name__ == "__main__" else {}
 if SETTINGS.get("library"):
-    sys.path.insert(0, SETTINGS["library"])  # another checkout than the one whose benchmarks these are
+    sys.path.insert(0, SETTINGS["library"])  # the library under test may be in another checkout
 
 import pyraft  # noqa: E402
 from pyraft import FSM, Config, Log, Raft, RaftError, RaftState  # noqa: E402
 
 
-class Tally(FSM):
-    """Counts commands and chains their bytes, so that servers can be compared."""
+class ChecksumFSM(FSM):
+    """A state machine that keeps a count and a running checksum of its commands, for comparing servers."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -39,10 +39,10 @@ class Tally(FSM):
         self.count, self.digest = json.loads(source.read())
 
 
-class Orders:
-    """What may be asked of this server."""
+class RequestHandler:
+    """The requests that the benchmark driver can send. Method names are part of the protocol."""
 
-    def __init__(self, raft: Raft, fsm: Tally) -> None:
+    def __init__(self, raft: Raft, fsm: ChecksumFSM) -> None:
         self._raft = raft
         self._fsm = fsm
 
@@ -57,7 +57,7 @@ class Orders:
         return self._raft.last_index
 
     def applied(self, index: int, seconds: float) -> dict[str, int]:
-        """Wait until everything up to ``index`` has been applied here; return the state."""
+        """Wait until this server has applied ``index``, and return its count and checksum."""
         self._raft.wait_applied(index, seconds)
         return {"count": self._fsm.count, "digest": self._fsm.digest}
 
@@ -68,8 +68,8 @@ class Orders:
         return dict(self._raft.metrics())
 
     def watch_steps(self) -> None:
-        """Note the instants of every command's steps from now on (steps.py)."""
-        self._recorder = watch()
+        """Start recording when each command reaches each step (see steps.py)."""
+        self._recorder = instrument()
 
     def take_steps(self) -> None:
         call_one_by_one(self._raft, self._recorder)
@@ -78,10 +78,12 @@ class Orders:
         return self._recorder.marks
 
     def write_when_leading(self, dead: str, seconds: float) -> bool:
-        """Try to write until a write is acknowledged here (True), or another than ``dead`` leads."""
+        """Return True once this server commits a write, or False once a third server, not ``dead``, is the
+        leader.
+        """
         make = commands(1 << 40, 128)
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
             if self._raft.state is RaftState.LEADER:
                 try:
                     self._raft.apply(make()).result(1)
@@ -91,11 +93,11 @@ class Orders:
             if self._raft.leader_id not in (None, dead, SETTINGS["id"]):
                 return False
             time.sleep(0.002)
-        raise TimeoutError("nobody leads in time")
+        raise TimeoutError("timed out waiting for a new leader")
 
 
-def open_server(settings: dict[str, Any], fsm: Tally) -> Raft:
-    """The server that ``settings`` describe (see subjects.py)."""
+def open_server(settings: dict[str, Any], fsm: ChecksumFSM) -> Raft:
+    """Create the server that ``settings`` describes (see subjects.py)."""
     members = dict(settings["members"])
     address = members[settings["id"]]
     config = Config(local_id=settings["id"], **settings["config"])
@@ -121,7 +123,7 @@ def open_server(settings: dict[str, Any], fsm: Tally) -> Raft:
     )
 
 
-def _in_memory(config: Config, fsm: Tally, members: dict[str, str], transport: Any) -> Raft:
+def _in_memory(config: Config, fsm: ChecksumFSM, members: dict[str, str], transport: Any) -> Raft:
     from pyraft import Configuration, bootstrap_cluster
     from pyraft.logstore import InmemStore
     from pyraft.snapshots import InmemSnapshotStore
@@ -132,11 +134,11 @@ def _in_memory(config: Config, fsm: Tally, members: dict[str, str], transport: A
 
 
 def main() -> None:
-    fsm = Tally()
+    fsm = ChecksumFSM()
     with open_server(SETTINGS, fsm) as raft:
         raft.wait_for_leader(30)
-        answer(ok={"library": pyraft.__file__})
-        obey(Orders(raft, fsm))
+        respond(ok={"library": pyraft.__file__})
+        serve_requests(RequestHandler(raft, fsm))
 
 
 if __name__ == "__main__":

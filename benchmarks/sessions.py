@@ -1,7 +1,7 @@
-"""One session: a fresh cluster of one subject, and what is done with it.
+"""The kinds of benchmark session. Each starts a fresh cluster of one subject and measures it.
 
-Every function takes a group, the number of the round and an empty folder, and returns figures by
-the name of the work.  They raise WrongResultError, or whatever went wrong: then the round is void.
+A session function takes a group, a subject, the round number and an empty directory, and returns metrics
+keyed by case name. Any exception, such as WrongResultError, makes the session void.
 """
 
 from __future__ import annotations
@@ -13,53 +13,55 @@ from pathlib import Path
 from typing import Any
 
 from .cluster import Cluster, Server, first_to_write
-from .plan import SIZE, Group, Work
-from .processes import disk_bytes, loopback_bytes, process_figures
+from .plan import SIZE, Case, Group
+from .processes import disk_bytes, loopback_bytes, process_metrics
 from .subjects import Subject
 from .workloads import UnsupportedError
 
-Figures = dict[str, dict[str, float]]
+Metrics = dict[str, dict[str, float]]
 
 _HUNDRED_THOUSAND = 100_000
 _FILL_SECONDS = 3 * 3600.0
-_MOST_FAILURES = 3
-"""Works that may fail in one session; with more it is void."""
+_MAX_FAILURES = 3
+"""The number of cases that may fail in one session before the session is void."""
 
 
-def load(group: Group, subject: Subject, round: int, folder: Path) -> Figures:
-    """Each work of the group; after each of them all servers must agree.
+def load(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
+    """Run each case of the group, and check after each that all servers agree.
 
-    A work that fails, as one that costs the leader its office, is tried once more on a fresh
-    cluster.  If it fails again, that is what is to be said of it: ``failed``.
+    A case that fails, for example because the leader steps down under the load, is retried once on a fresh
+    cluster. After a second failure it is reported as ``failed``.
     """
-    found: Figures = {}
-    waiting = [work for work in group.works if subject.library in work.libraries]
-    failed: list[Work] = []
+    found: Metrics = {}
+    waiting = [case for case in group.cases if subject.library in case.libraries]
+    failed: list[Case] = []
     while waiting:
         try:
             with Cluster(subject, folder / f"after-{len(failed)}", group.servers, group.config) as cluster:
-                _work_off(cluster, waiting, group, found)
+                _run_cases(cluster, waiting, group, found)
         except (RuntimeError, TimeoutError):
-            work = waiting[0]
-            failed.append(work)
-            if failed.count(work) > 1:
-                found[work.name] = {"failed": 1.0}
+            case = waiting[0]
+            failed.append(case)
+            if failed.count(case) > 1:
+                found[case.name] = {"failed": 1.0}
                 waiting.pop(0)
-            if len(failed) > 2 * _MOST_FAILURES:
+            if len(failed) > 2 * _MAX_FAILURES:
                 raise
     return found
 
 
-def _work_off(cluster: Cluster, waiting: list[Work], group: Group, found: Figures) -> None:
-    """Take works from ``waiting`` as they are done, the first one included that was never done."""
+def _run_cases(cluster: Cluster, waiting: list[Case], group: Group, found: Metrics) -> None:
+    """Run the cases in ``waiting``, removing each when it finishes. After an exception, the failed case is
+    first.
+    """
     leader = cluster.leader()
     _warm_up(cluster, leader)
     while waiting:
-        work = waiting[0]
+        case = waiting[0]
         try:
-            figures = _measured(cluster, leader, work, group)
+            metrics = _measure(cluster, leader, case, group)
             cluster.check_equal()
-            found[work.name] = figures
+            found[case.name] = metrics
         except UnsupportedError:
             pass
         waiting.pop(0)
@@ -70,16 +72,16 @@ def _warm_up(cluster: Cluster, leader: Server) -> None:
     cluster.check_equal()
 
 
-def _measured(cluster: Cluster, leader: Server, work: Work, group: Group) -> dict[str, float]:
-    """Run ``work``; besides its own figures: what it cost, per command, warm-up and all."""
-    before = {server.id: process_figures(server.process.pid) for server in cluster.servers}
+def _measure(cluster: Cluster, leader: Server, case: Case, group: Group) -> dict[str, float]:
+    """Run ``case`` and return its metrics, plus the resource usage per command, including the warm-up."""
+    before = {server.id: process_metrics(server.process.pid) for server in cluster.servers}
     shared = {"written": disk_bytes(cluster.folder), "network": loopback_bytes()}
-    arguments = {"size": SIZE, "seconds": group.seconds, "warm_up": group.warm_up, **work.arguments}
-    figures = cluster.run(leader, workload=work.workload, **arguments)
+    arguments = {"size": SIZE, "seconds": group.seconds, "warm_up": group.warm_up, **case.arguments}
+    metrics = cluster.run(leader, workload=case.workload, **arguments)
     shared_after = {"written": disk_bytes(cluster.folder), "network": loopback_bytes()}
-    after = {server.id: process_figures(server.process.pid) for server in cluster.servers}
-    count = figures["submitted"]
-    return {**figures, **costs(before, after, leader.id, count), **shared_costs(shared, shared_after, count)}
+    after = {server.id: process_metrics(server.process.pid) for server in cluster.servers}
+    count = metrics["submitted"]
+    return {**metrics, **costs(before, after, leader.id, count), **shared_costs(shared, shared_after, count)}
 
 
 def costs(
@@ -88,7 +90,7 @@ def costs(
     leader: str,
     count: float,
 ) -> dict[str, float]:
-    """What ``count`` operations cost the leader, and the other servers on average."""
+    """Return the CPU and memory usage of the leader and the followers over ``count`` operations."""
     if not count or not before[leader]:
         return {}
 
@@ -110,7 +112,9 @@ def costs(
 def shared_costs(
     before: dict[str, float | None], after: dict[str, float | None], count: float
 ) -> dict[str, float]:
-    """What ``count`` operations cost all servers together, in bytes: those that the kernel can tell."""
+    """Return the disk and network bytes per operation for all servers together, where the kernel reports
+    them.
+    """
     found = {}
     for name, bytes_before in before.items():
         bytes_after = after[name]
@@ -119,41 +123,41 @@ def shared_costs(
     return found
 
 
-def idle(group: Group, subject: Subject, round: int, folder: Path) -> Figures:
-    """Servers that nobody asks anything of: share of a core that each takes."""
+def idle(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
+    """Measure the percentage of a core that the leader and a follower use while the cluster is idle."""
     seconds = group.options.get("seconds", 15)
     with Cluster(subject, folder, group.servers, group.config) as cluster:
         leader = cluster.leader()
         _warm_up(cluster, leader)
         time.sleep(1)
-        before = {server.id: process_figures(server.process.pid) for server in cluster.servers}
-        began = time.monotonic()
+        before = {server.id: process_metrics(server.process.pid) for server in cluster.servers}
+        start = time.monotonic()
         time.sleep(seconds)
-        took = time.monotonic() - began
+        elapsed = time.monotonic() - start
         shares = {
             server.id: 100
-            * (process_figures(server.process.pid)["cpu_seconds"] - before[server.id]["cpu_seconds"])
+            * (process_metrics(server.process.pid)["cpu_seconds"] - before[server.id]["cpu_seconds"])
             for server in cluster.servers
         }
         others = [shares[id] for id in shares if id != leader.id]
         return {
-            "idle-leader": {"core_percent": shares[leader.id] / took},
-            "idle-follower": {"core_percent": sum(others) / len(others) / took},
+            "idle-leader": {"core_percent": shares[leader.id] / elapsed},
+            "idle-follower": {"core_percent": sum(others) / len(others) / elapsed},
         }
 
 
-def length(group: Group, subject: Subject, round: int, folder: Path) -> Figures:
-    """Speed and memory at growing lengths of the log."""
-    found: Figures = {}
+def length(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
+    """Measure speed and memory usage at increasing log lengths."""
+    found: Metrics = {}
     with Cluster(subject, folder, group.servers, group.config) as cluster:
         leader = cluster.leader()
         for entries in group.options["lengths"]:
             _fill(cluster, leader, entries - cluster.submitted)
-            for work in (
-                Work(f"one-at-{entries}", "", "clients", {"clients": 1}),
-                Work(f"outstanding-at-{entries}", "", "outstanding", {"window": 1024}),
+            for case in (
+                Case(f"one-at-{entries}", "", "clients", {"clients": 1}),
+                Case(f"outstanding-at-{entries}", "", "outstanding", {"window": 1024}),
             ):
-                found[work.name] = _measured(cluster, leader, work, group)
+                found[case.name] = _measure(cluster, leader, case, group)
             cluster.check_equal(seconds=600)
     return found
 
@@ -163,13 +167,13 @@ def _fill(cluster: Cluster, leader: Server, count: int, window: int = 4096) -> N
         cluster.run(leader, _FILL_SECONDS, workload="fill", size=SIZE, count=count, window=window)
 
 
-def restart(group: Group, subject: Subject, round: int, folder: Path) -> Figures:
-    """Seconds from starting a follower's process until it has applied its log, by length.
+def restart(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
+    """Measure the time from starting a follower's process until it has applied its log, for each log length.
 
-    That includes what its runtime takes to load.  Each length is measured without a snapshot and,
-    after it, with one.
+    The time includes the startup of the language runtime. Each length is measured first without a snapshot
+    and then with one.
     """
-    found: Figures = {}
+    found: Metrics = {}
     with Cluster(subject, folder, group.servers, group.config) as cluster:
         for entries in group.options["lengths"]:
             leader = cluster.leader()
@@ -178,7 +182,7 @@ def restart(group: Group, subject: Subject, round: int, folder: Path) -> Figures
             found[f"restart-{entries}"] = {"seconds": _restart_follower(cluster)}
             leader = cluster.leader()
             follower = next(server for server in cluster.servers if server.id != leader.id)
-            follower.ask("snapshot")
+            follower.call("snapshot")
             seconds = _restart_follower(cluster, follower)
             found[f"restart-{entries}-behind-snapshot"] = {"seconds": seconds}
     return found
@@ -188,45 +192,47 @@ def _restart_follower(cluster: Cluster, follower: Server | None = None) -> float
     leader = cluster.leader()
     if follower is None:
         follower = next(server for server in cluster.servers if server.id != leader.id)
-    index = leader.ask("last_index")
+    index = leader.call("last_index")
     follower.close()
-    began = time.monotonic()
+    start = time.monotonic()
     follower.start()
     follower.wait_ready()
-    follower.ask("applied", 3600, index=index, seconds=3590)
-    took = time.monotonic() - began
+    follower.call("applied", 3600, index=index, seconds=3590)
+    elapsed = time.monotonic() - start
     cluster.check_equal(seconds=3600)
-    return took
+    return elapsed
 
 
-def catch_up(group: Group, subject: Subject, round: int, folder: Path) -> Figures:
-    """Seconds from a follower's start until it has what it missed, and what its absence cost the leader."""
+def catch_up(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
+    """Measure how long a restarted follower takes to catch up, and the leader's memory growth while it is
+    down.
+    """
     count = group.options["count"]
     with Cluster(subject, folder, group.servers, group.config) as cluster:
         leader = cluster.leader()
         _warm_up(cluster, leader)
         follower = next(server for server in cluster.servers if server.id != leader.id)
         follower.close()
-        before = process_figures(leader.process.pid)
+        before = process_metrics(leader.process.pid)
         _fill(cluster, leader, count)
-        index = leader.ask("last_index")
-        after = process_figures(leader.process.pid)
-        began = time.monotonic()
+        index = leader.call("last_index")
+        after = process_metrics(leader.process.pid)
+        start = time.monotonic()
         follower.start()
         follower.wait_ready()
-        follower.ask("applied", 3600, index=index, seconds=3590)
-        took = time.monotonic() - began
+        follower.call("applied", 3600, index=index, seconds=3590)
+        elapsed = time.monotonic() - start
         cluster.check_equal(seconds=600)
-        figures = {"seconds": took, "per_second": count / took}
+        metrics = {"seconds": elapsed, "per_second": count / elapsed}
         if before:
-            figures["leader_grew_mib"] = (after["rss_anon_bytes"] - before["rss_anon_bytes"]) / 2**20
-        return {"catch-up": figures}
+            metrics["leader_grew_mib"] = (after["rss_anon_bytes"] - before["rss_anon_bytes"]) / 2**20
+        return {"catch-up": metrics}
 
 
-def disturbed(group: Group, subject: Subject, round: int, folder: Path) -> Figures:
-    """Writes one at a time without a follower, while it catches up what it missed, and when it has.
+def disturbed(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
+    """Measure write latency while a follower is down, while it catches up, and after it has caught up.
 
-    ``p99_times`` compares with those without it.
+    ``p99_times`` is the p99 latency relative to the phase in which the follower is down.
     """
     count = group.options["count"]
     with Cluster(subject, folder, group.servers, group.config) as cluster:
@@ -235,41 +241,43 @@ def disturbed(group: Group, subject: Subject, round: int, folder: Path) -> Figur
         follower = next(server for server in cluster.servers if server.id != leader.id)
         follower.close()
         _fill(cluster, leader, count)
-        index = leader.ask("last_index")
+        index = leader.call("last_index")
         found = {"without it": _one_at_a_time(cluster, leader, group)}
         follower.start()
         follower.wait_ready()
         found["while it catches up"] = _one_at_a_time(cluster, leader, group)
-        if follower.ask("applied", index=0, seconds=0)["count"] >= count:
-            raise RuntimeError("it had caught up before the writes were timed: let it miss more")
-        follower.ask("applied", 3600, index=index, seconds=3590)
+        if follower.call("applied", index=0, seconds=0)["count"] >= count:
+            raise RuntimeError(
+                "the follower caught up before the measurement ended; increase the count option"
+            )
+        follower.call("applied", 3600, index=index, seconds=3590)
         found["when it has"] = _one_at_a_time(cluster, leader, group)
         cluster.check_equal(seconds=600)
     base = found["without it"]["p99_us"]
-    return {work: {**figures, "p99_times": figures["p99_us"] / base} for work, figures in found.items()}
+    return {case: {**metrics, "p99_times": metrics["p99_us"] / base} for case, metrics in found.items()}
 
 
 def _one_at_a_time(cluster: Cluster, leader: Server, group: Group) -> dict[str, float]:
-    figures = cluster.run(
+    metrics = cluster.run(
         leader, workload="clients", clients=1, size=SIZE, seconds=group.seconds, warm_up=group.warm_up
     )
-    return {name: figures[name] for name in ("p50_us", "p99_us", "p999_us")}
+    return {name: metrics[name] for name in ("p50_us", "p99_us", "p999_us")}
 
 
-def failover(group: Group, subject: Subject, round: int, folder: Path) -> Figures:
-    """Seconds from the leader's SIGKILL, under load, to the next acknowledged write."""
-    chance = random.Random(f"{subject.name} {round}")
-    found: Figures = {}
+def failover(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
+    """Measure the time from killing the leader under load to the next acknowledged write."""
+    rng = random.Random(f"{subject.name} {round}")
+    found: Metrics = {}
     with Cluster(subject, folder, group.servers, group.config) as cluster:
         _warm_up(cluster, cluster.leader())
         for kill in range(group.options["kills"]):
             leader = cluster.leader()
             others = [server for server in cluster.servers if server is not leader]
             leader.send("run", workload="outstanding", window=64, size=SIZE, seconds=60, warm_up=0)
-            time.sleep(0.5 + 0.2 * chance.random())  # at no fixed place between two heartbeats
-            began = time.monotonic()
+            time.sleep(0.5 + 0.2 * rng.random())  # kill at a random point between heartbeats
+            start = time.monotonic()
             leader.kill()
-            found[f"failover-{kill}"] = {"seconds": first_to_write(others, leader.id, 30) - began}
+            found[f"failover-{kill}"] = {"seconds": first_to_write(others, leader.id, 30) - start}
             leader.start()
             leader.wait_ready()
             cluster.check_equal(exactly=False)

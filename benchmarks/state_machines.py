@@ -1,7 +1,9 @@
-"""``python -m benchmarks.state_machines [KEYS]``: what a ``Store`` of that many keys costs, without a cluster.
+"""Measure the cost of ``Store`` operations without a cluster.
 
-Processor time, so that other programs disturb little; the copy, for which commands wait, is the fastest of
-several.
+Run: python -m benchmarks.state_machines [KEYS]
+
+Long operations are measured in CPU time, which other processes barely affect. Short ones, such as the
+snapshot copy that blocks commands, report the fastest of several runs.
 """
 
 from __future__ import annotations
@@ -21,39 +23,39 @@ BATCH = 64
 
 
 def main(keys: int) -> None:
-    """Fill a store, and print a line for each thing that it does."""
+    """Fill a store with ``keys`` keys and print the cost of each operation."""
     store = Store()
-    began = 0
+    written = 0
     spent = 0.0
-    while began < keys:
-        # In an order that is neither rising nor falling.
-        numbers = range(began + 1, min(began + BATCH, keys) + 1)
+    while written < keys:
+        # Multiplying by a prime inserts the keys in a scattered order.
+        numbers = range(written + 1, min(written + BATCH, keys) + 1)
         logs = [Log(n, 1, data=commands.write({f"key/{n * 7919 % keys}": VALUE})) for n in numbers]
         before = process_time()
         store.apply_batch(logs)
         spent += process_time() - before
-        began += len(logs)
-    tell("a new key", spent / keys * 1e6, "µs")
-    tell("a written key", _again(store, keys), "µs")
-    tell("a command of a session", _in_session(), "µs")
-    tell("a page of 1,000 keys", _fastest(lambda: store.page("key/5")) * 1e3, "ms")
-    tell("commands wait for a snapshot", _fastest(store.snapshot) * 1e3, "ms")
+        written += len(logs)
+    print_row("a new key", spent / keys * 1e6, "µs")
+    print_row("a written key", _overwrite_us(store, keys), "µs")
+    print_row("a command of a session", _session_command_us(), "µs")
+    print_row("a page of 1,000 keys", _fastest(lambda: store.page("key/5")) * 1e3, "ms")
+    print_row("commands wait for a snapshot", _fastest(store.snapshot) * 1e3, "ms")
     before = process_time()
     state = captured_bytes(store.snapshot())
-    tell("writing the snapshot, meanwhile", process_time() - before, "s")
+    print_row("writing the snapshot, meanwhile", process_time() - before, "s")
     before = process_time()
     Store().restore(io.BytesIO(state))
-    tell("restoring it", process_time() - before, "s")
-    tell("the snapshot", len(state) / 1e6, "MB")
-    tell("most memory of the process", resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3, "MB")
+    print_row("restoring it", process_time() - before, "s")
+    print_row("the snapshot", len(state) / 1e6, "MB")
+    print_row("most memory of the process", resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3, "MB")
 
 
-def _again(store: Store, keys: int) -> float:
+def _overwrite_us(store: Store, keys: int) -> float:
     logs = [Log(keys + n, 1, data=commands.write({f"key/{n}": VALUE})) for n in range(1, BATCH + 1)]
     return _fastest(lambda: store.apply_batch(logs), 200) / BATCH * 1e6
 
 
-def _in_session() -> float:
+def _session_command_us() -> float:
     fsm = Sessions(Store())
     fsm.apply(Log(1, 1, extensions=open_session(10)))
     batches = []
@@ -64,19 +66,19 @@ def _in_session() -> float:
     return _fastest(lambda: fsm.apply_batch(batches.pop(0)), len(batches)) / BATCH * 1e6  # type: ignore[attr-defined]
 
 
-def _fastest(work: object, times: int = 5) -> float:
+def _fastest(operation: object, times: int = 5) -> float:
     best = float("inf")
     for _ in range(times):
         before = perf_counter()
-        kept = work()  # type: ignore[operator]
+        kept = operation()  # type: ignore[operator]
         best = min(best, perf_counter() - before)
-        del kept  # freeing it is not what anybody waits for
+        del kept  # free the result outside the timed section
     return best
 
 
-def tell(what: str, amount: float, unit: str) -> None:
-    """Print a line of the table."""
-    print(f"{what:34}{amount:10.1f} {unit}", flush=True)
+def print_row(label: str, amount: float, unit: str) -> None:
+    """Print one row of the table."""
+    print(f"{label:34}{amount:10.1f} {unit}", flush=True)
 
 
 if __name__ == "__main__":

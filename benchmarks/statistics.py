@@ -1,4 +1,4 @@
-"""Medians, ranges and intervals.  Exact and without chance: the same figures give the same answer."""
+"""Medians, ranges and confidence intervals. All methods are exact and deterministic."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from statistics import median
 
 @dataclass(frozen=True)
 class Spread:
-    """The middle of some rounds, and how far they lie apart."""
+    """The median and the range of a metric over several rounds."""
 
     median: float
     low: float
@@ -20,15 +20,15 @@ class Spread:
 
 
 def spread(values: Sequence[float]) -> Spread:
-    """Of at least one value."""
+    """Return the median and the range of ``values``, which must not be empty."""
     return Spread(median(values), min(values), max(values), len(values))
 
 
 def median_interval(values: Sequence[float], confidence: float = 0.95) -> tuple[float, float]:
-    """Between which two of ``values`` the true median lies, with at least this confidence.
+    """Return a confidence interval for the median of ``values``.
 
-    By order statistics, so it assumes nothing about how the values are distributed; too few of
-    them (below 6 for 95 %) give their whole range.
+    The interval uses order statistics, so it assumes nothing about the distribution. With too few values
+    (fewer than 6 for 95%), it is their full range.
     """
     ordered = sorted(values)
     count = len(ordered)
@@ -45,28 +45,28 @@ def median_interval(values: Sequence[float], confidence: float = 0.95) -> tuple[
 
 @dataclass(frozen=True)
 class Ratio:
-    """How many times the base something reached, from pairs of neighbouring rounds."""
+    """An estimated ratio to a baseline, computed from paired rounds."""
 
     estimate: float
     low: float
     high: float
-    """The interval that holds the true ratio with ``confidence``."""
+    """The upper bound of the confidence interval that starts at ``low``."""
     confidence: float
-    """Below what was asked for when there were too few pairs for it."""
+    """The confidence level achieved, which is lower than requested if there were too few pairs."""
     pairs: int
-    is_enough: bool = True
-    """Were there enough pairs for an interval of the confidence that was asked for?"""
+    has_enough_pairs: bool = True
+    """Whether there were enough pairs for the requested confidence level."""
 
 
 def paired_ratio(pairs: Sequence[tuple[float, float]], confidence: float = 0.95) -> Ratio:
-    """The ratio of the second to the first of each pair: Wilcoxon's signed ranks, on logarithms.
+    """Estimate the ratio of the second value of each pair to the first.
 
-    The estimate is the median of all averages of two pairs (Hodges and Lehmann), the interval
-    inverts the exact signed-rank test.  A round in which the machine was busy moves it little.
+    The method works on log ratios. The estimate is the median of their pairwise averages (Hodges-Lehmann),
+    and the interval inverts the exact Wilcoxon signed-rank test. Both are robust against an outlier round.
     """
     logs = [math.log(new / base) for base, new in pairs]
-    averages = sorted((a + b) / 2 for place, a in enumerate(logs) for b in logs[place:])
-    below = _most_to_cut(len(logs), confidence)
+    averages = sorted((a + b) / 2 for i, a in enumerate(logs) for b in logs[i:])
+    below = _critical_rank(len(logs), confidence)
     outside = 2 * sum(_rank_sum_counts(len(logs))[:below]) / 2 ** len(logs)
     return Ratio(
         math.exp(median(averages)),
@@ -78,8 +78,8 @@ def paired_ratio(pairs: Sequence[tuple[float, float]], confidence: float = 0.95)
     )
 
 
-def _most_to_cut(pairs: int, confidence: float) -> int:
-    """The k for which the k-th smallest and k-th largest average still bound enough; 0 = none does."""
+def _critical_rank(pairs: int, confidence: float) -> int:
+    """Return the largest k for which the k-th smallest and k-th largest averages reach ``confidence``, or 0."""
     total = 0
     for cut, ways in enumerate(_rank_sum_counts(pairs)):
         total += ways
@@ -90,12 +90,12 @@ def _most_to_cut(pairs: int, confidence: float) -> int:
 
 @cache
 def _rank_sum_counts(pairs: int) -> tuple[int, ...]:
-    """In how many ways the ranks 1 to ``pairs`` with random signs have each sum of positive ones."""
+    """Return, for each possible sum, the number of subsets of the ranks 1 to ``pairs`` with that sum."""
     counts = [1]
     for rank in range(1, pairs + 1):
         longer = [*counts, *([0] * rank)]
-        for place, ways in enumerate(counts):
-            longer[place + rank] += ways
+        for i, ways in enumerate(counts):
+            longer[i + rank] += ways
         counts = longer
     return tuple(counts)
 
@@ -106,23 +106,23 @@ SAME = "the same"
 UNDECIDED = "undecided"
 
 
-def verdict(ratio: Ratio, matters: float = 0.05) -> str:
-    """What may be said about a change, where more is better.
+def verdict(ratio: Ratio, threshold: float = 0.05) -> str:
+    """Classify a ratio for which higher is better.
 
     Args:
-        matters: a smaller change than this share is of no interest.
+        threshold: The smallest relative change that is of interest.
 
     Returns:
-        ``FASTER`` or ``SLOWER``: by more than chance explains, and probably by more than
-        ``matters``.  ``SAME``: certainly by less than twice ``matters``.  ``UNDECIDED``: the noise
-        was too great, or the pairs too few; more rounds, or a quieter machine, may tell.
+        ``FASTER`` or ``SLOWER`` if the interval excludes 1 and the estimated change exceeds ``threshold``.
+        ``SAME`` if the interval lies within twice ``threshold``. Otherwise ``UNDECIDED``, which calls for
+        more rounds or a quieter machine.
     """
-    if not ratio.is_enough:
+    if not ratio.has_enough_pairs:
         return UNDECIDED
-    if ratio.low > 1 and ratio.estimate > 1 + matters:
+    if ratio.low > 1 and ratio.estimate > 1 + threshold:
         return FASTER
-    if ratio.high < 1 and ratio.estimate < 1 / (1 + matters):
+    if ratio.high < 1 and ratio.estimate < 1 / (1 + threshold):
         return SLOWER
-    if ratio.low > 1 / (1 + 2 * matters) and ratio.high < 1 + 2 * matters:
+    if ratio.low > 1 / (1 + 2 * threshold) and ratio.high < 1 + 2 * threshold:
         return SAME
     return UNDECIDED

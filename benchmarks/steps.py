@@ -1,8 +1,10 @@
-"""``python -m benchmarks.steps [subject]``: where the time of one command goes, step by step.
+"""Break the latency of one command down into steps.
 
-Three servers, one caller that waits for each command.  Inside of each server, instants are noted at
-the hand-overs that every command passes; all processes read one clock, so they can be put in one
-line.  What is printed are medians of when each step was reached, counted from the call.
+Run: python -m benchmarks.steps [subject]
+
+One caller submits commands to three servers, one at a time. Each server records a timestamp wherever a
+command passes between threads or processes. All processes share the monotonic clock, so the timestamps form
+one timeline. The output is the median time from the call to each step.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from .subjects import CHECKOUT, EVERY
+from .subjects import CHECKOUT, SUBJECTS_BY_NAME
 from .workloads import TIMEOUT, commands
 
 COMMANDS = 2_000
@@ -26,11 +28,11 @@ LEADER = ("call", "taken", "staged", "sent", "written", "answered", "committed",
 FOLLOWER = ("decoded", "storing", "stored", "acknowledged")
 
 Marks = dict[str, dict[int, int]]
-"""By step and log index: nanoseconds on the clock that all processes share."""
+"""Monotonic timestamps in nanoseconds, keyed by step and then by log index."""
 
 
 class Recorder:
-    """Notes instants in this process.  The earliest or the latest of several counts, as the step wants."""
+    """The timestamps of this process. A step that repeats keeps either its first or its last timestamp."""
 
     def __init__(self) -> None:
         self.marks: Marks = defaultdict(dict)
@@ -42,8 +44,8 @@ class Recorder:
         self.marks[step][index] = time.monotonic_ns()
 
 
-def watch() -> Recorder:
-    """Note from now on what the pyraft server in this process does."""
+def instrument() -> Recorder:
+    """Patch pyraft's internals in this process to record timestamps, and return the recorder."""
     from pyraft.core.roles.committing import Committing
     from pyraft.core.shared.node_log import NodeLog
     from pyraft.core.shared.proposals import ProposalQueue
@@ -58,7 +60,7 @@ def watch() -> Recorder:
 
     def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
         inner = getattr(owner, name)
-        setattr(owner, name, lambda *arguments, **more: around(inner, *arguments, **more))
+        setattr(owner, name, lambda *arguments, **keywords: around(inner, *arguments, **keywords))
 
     def take(inner: Any, *arguments: Any) -> Any:
         nonlocal taken_at
@@ -76,9 +78,9 @@ def watch() -> Recorder:
         inner(log, *arguments)
         recorder.last("written", index)
 
-    def note_sent(inner: Any, window: Any, stream: Any, request: Any, *arguments: Any) -> None:
+    def record_sent(inner: Any, window: Any, stream: Any, request: Any, *arguments: Any) -> None:
         inner(window, stream, request, *arguments)
-        if request.entries:  # the message is made and handed to the system right after this
+        if request.entries:  # the request is encoded and sent right after this
             recorder.first("sent", request.entries[0].index)
 
     def report(inner: Any, answers: Any, request: Any, *arguments: Any) -> None:
@@ -86,7 +88,7 @@ def watch() -> Recorder:
             recorder.first("answered", request.entries[0].index)
         inner(answers, request, *arguments)
 
-    def hand_over(inner: Any, commits: Any, before: int, commit: int) -> None:
+    def record_commit(inner: Any, commits: Any, before: int, commit: int) -> None:
         recorder.first("committed", commit)
         inner(commits, before, commit)
 
@@ -104,17 +106,17 @@ def watch() -> Recorder:
         inner(log, entries, *arguments)
         recorder.last("stored", entries[0].index)
 
-    def respond(inner: Any, rpc: Any, answer: Any) -> None:
-        inner(rpc, answer)
+    def respond(inner: Any, rpc: Any, response: Any) -> None:
+        inner(rpc, response)
         if getattr(rpc.request, "entries", ()):
             recorder.first("acknowledged", rpc.request.entries[0].index)
 
     wrap(ProposalQueue, "take", take)
     wrap(NodeLog, "stage", stage)
     wrap(NodeLog, "write_staged", write_staged)
-    wrap(Window, "add", note_sent)
+    wrap(Window, "add", record_sent)
     wrap(Answers, "report", report)
-    wrap(Committing, "_hand_over", hand_over)
+    wrap(Committing, "_hand_over", record_commit)
     wrap(FsmRunner, "_apply_one_by_one", apply)
     wrap(NetworkTransport, "_deliver", deliver)
     wrap(NodeLog, "replace_suffix", replace_suffix)
@@ -123,62 +125,62 @@ def watch() -> Recorder:
 
 
 def call_one_by_one(raft: Any, recorder: Recorder) -> None:
-    """The load, on the leader."""
+    """Submit commands on the leader, one at a time."""
     make = commands(0, 128)
     for _ in range(_WARM_UP + COMMANDS):
-        began = time.monotonic_ns()
+        start = time.monotonic_ns()
         future = raft.apply(make())
         future.result(TIMEOUT)
         recorder.last("woken", future.index)
-        recorder.marks["call"][future.index] = began
+        recorder.marks["call"][future.index] = start
 
 
 def timeline(leader: Marks, followers: list[Marks]) -> list[tuple[str, str, float]]:
-    """Where, which step, and the median of microseconds from the call to it.
+    """Return (role, step, median microseconds since the call) for each step, in time order.
 
-    Of the followers, the one counts that acknowledged the command first: with two, it decides.
+    For each command, only the follower that acknowledged first is used, because it completes the quorum.
     """
     indexes = sorted(leader["call"])[_WARM_UP:]
     since: dict[tuple[str, str], list[int]] = defaultdict(list)
     for index in indexes:
         faster = min(followers, key=lambda marks: marks["acknowledged"].get(index, 1 << 62))
-        for where, steps, marks in (("leader", LEADER, leader), ("follower", FOLLOWER, faster)):
+        for role, steps, marks in (("leader", LEADER, leader), ("follower", FOLLOWER, faster)):
             for step in steps:
                 if index in marks[step]:
-                    since[where, step].append(marks[step][index] - leader["call"][index])
-    middles = [(where, step, median(times) / 1000) for (where, step), times in since.items()]
-    return sorted(middles, key=lambda row: row[2])
+                    since[role, step].append(marks[step][index] - leader["call"][index])
+    medians = [(role, step, median(times) / 1000) for (role, step), times in since.items()]
+    return sorted(medians, key=lambda row: row[2])
 
 
 def main(subject_name: str) -> None:
     from .cluster import Cluster
 
     with (
-        tempfile.TemporaryDirectory(dir=_on_the_disk()) as folder,
-        Cluster(EVERY[subject_name], Path(folder)) as cluster,
+        tempfile.TemporaryDirectory(dir=_results_dir()) as folder,
+        Cluster(SUBJECTS_BY_NAME[subject_name], Path(folder)) as cluster,
     ):
         leader = cluster.leader()
         for server in cluster.servers:
-            server.ask("watch_steps")
-        leader.ask("take_steps")
+            server.call("watch_steps")
+        leader.call("take_steps")
         cluster.check_equal(exactly=False)
-        marks = {server.id: _with_numbers(server.ask("steps")) for server in cluster.servers}
+        marks = {server.id: _parse_marks(server.call("steps")) for server in cluster.servers}
     rows = timeline(marks.pop(leader.id), list(marks.values()))
     print(f"{subject_name}: one command at a time, medians of {COMMANDS:,}, microseconds since the call")
-    for where, step, at in rows:
-        print(f"{at:8,.0f}  {'':{0 if where == 'leader' else 14}}{where}: {step}")
+    for role, step, at in rows:
+        print(f"{at:8,.0f}  {'':{0 if role == 'leader' else 14}}{role}: {step}")
 
 
-def _on_the_disk() -> Path:
-    """Where other benchmarks have their files: a folder for temporary files may be in memory."""
+def _results_dir() -> Path:
+    """Return the results directory. The system's temporary directory may be in memory, so it is not used."""
     home = CHECKOUT / "benchmarks" / "results"
     home.mkdir(exist_ok=True)
     return home
 
 
-def _with_numbers(marks: dict[str, dict[str, int]]) -> Marks:
-    """What JSON made text of."""
-    return defaultdict(dict, {step: {int(i): at for i, at in of.items()} for step, of in marks.items()})
+def _parse_marks(marks: dict[str, dict[str, int]]) -> Marks:
+    """Convert the log indexes, which JSON turned into strings, back to integers."""
+    return defaultdict(dict, {step: {int(i): at for i, at in times.items()} for step, times in marks.items()})
 
 
 if __name__ == "__main__":

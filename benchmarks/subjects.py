@@ -1,4 +1,4 @@
-"""Who is measured: a library with a store, a transport and a setting, and how to start a server of it."""
+"""The subjects of the benchmarks, and the commands that start their servers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CHECKOUT = Path(__file__).parent.parent
 
 @dataclass(frozen=True)
 class Subject:
-    """One way to build a server.  Its name says all of it: ``hashicorp-wal-tcp-tuned``."""
+    """A combination of library, log store, transport and tuning, such as ``hashicorp-wal-tcp-tuned``."""
 
     library: str
     """``pyraft``, ``hashicorp`` or ``pysyncobj``."""
@@ -23,12 +23,12 @@ class Subject:
     transport: str
     tuned: bool = False
     checkout: str = ""
-    """pyraft only: another checkout of it, an absolute path; empty = this one."""
+    """For pyraft, the absolute path of the checkout to measure. Empty means this checkout."""
     label: str = ""
 
     @property
     def libraries(self) -> tuple[str, ...]:
-        """All that its servers need."""
+        """The libraries that the subject's servers need."""
         return (self.library,)
 
     @property
@@ -38,7 +38,7 @@ class Subject:
 
     @property
     def title(self) -> str:
-        """For people."""
+        """The display name for tables and plots."""
         stores = {
             "lmdb": "LMDB",
             "memory": "memory",
@@ -50,39 +50,41 @@ class Subject:
         }
         libraries = {"pyraft": "pyraft", "hashicorp": "Go", "pysyncobj": "PySyncObj"}
         transports = {"tcp": "TCP", "grpc": "gRPC"}
-        words = f"{libraries[self.library]}, {stores[self.store]}, {transports[self.transport]}"
-        words += ", tuned" if self.tuned else ""
-        words += ", never flushes" if self.library == "pysyncobj" else ""
-        return f"{words} ({self.label})" if self.label else words
+        title = f"{libraries[self.library]}, {stores[self.store]}, {transports[self.transport]}"
+        title += ", tuned" if self.tuned else ""
+        title += ", never flushes" if self.library == "pysyncobj" else ""
+        return f"{title} ({self.label})" if self.label else title
 
     @property
     def is_durable(self) -> bool:
-        """Does an acknowledged command survive a power cut of all servers?"""
+        """Whether an acknowledged command survives a power loss on all servers."""
         return self.store not in ("memory", "journal")
 
     def command(self, settings: dict[str, Any]) -> list[str]:
-        """What starts a server with these settings: id, path, members, config."""
-        whole = {
+        """Return the command line that starts a server. ``settings`` has the keys id, path, members and
+        config.
+        """
+        all_settings = {
             **settings,
             "store": self.store,
             "transport": self.transport,
             "tuned": self.tuned,
             "library": self.checkout or str(CHECKOUT),
         }
-        text = json.dumps(whole)
+        text = json.dumps(all_settings)
         if self.library == "hashicorp":
-            return [str(peers.go_program()), text]
+            return [str(peers.go_binary()), text]
         if self.library == "pysyncobj":
             return [str(peers.pysyncobj_python()), "-m", "benchmarks.pysyncobj_server", text]
         return [sys.executable, "-m", "benchmarks.server", text]
 
 
-_NEVER_FIRST = {"heartbeat_timeout": 30.0, "election_timeout": 30.0}
+_SLOW_ELECTION_CONFIG = {"heartbeat_timeout": 30.0, "election_timeout": 30.0}
 
 
 @dataclass(frozen=True)
 class Mixed(Subject):
-    """Three servers of which the first leads; ``third`` is the library of the last, the second is of Go."""
+    """A cluster that mixes libraries: ``library`` for the leader, then hashicorp/raft, then ``third``."""
 
     third: str = ""
 
@@ -96,29 +98,31 @@ class Mixed(Subject):
 
     @property
     def title(self) -> str:
-        leads, transport = ("pyraft", "Go")[self.library == "hashicorp"], self.transport
-        return f"mixed, {leads} leads, {'TCP' if transport == 'tcp' else 'gRPC'}"
+        leader, transport = ("pyraft", "Go")[self.library == "hashicorp"], self.transport
+        return f"mixed, {leader} leads, {'TCP' if transport == 'tcp' else 'gRPC'}"
 
     def command(self, settings: dict[str, Any]) -> list[str]:
-        """As Subject.command(); all but the first wait for so long that the first stands for election."""
+        """Return a server's command line. All servers but the first get long timeouts, so the first is
+        elected.
+        """
         ids = [id for id, _ in settings["members"]]
         library = (self.library, "hashicorp", self.third)[ids.index(settings["id"])]
         if settings["id"] != ids[0]:
-            settings = {**settings, "config": {**settings["config"], **_NEVER_FIRST}}
-        return _pure(library, self.transport).command(settings)
+            settings = {**settings, "config": {**settings["config"], **_SLOW_ELECTION_CONFIG}}
+        return _single_library(library, self.transport).command(settings)
 
 
-def _pure(library: str, transport: str) -> Subject:
-    """What a mixed cluster consists of, and is compared with."""
+def _single_library(library: str, transport: str) -> Subject:
+    """Return the single-library subject that a mixed cluster uses for ``library``."""
     if library == "pyraft":
         return Subject("pyraft", "lmdb", transport)
     return Subject("hashicorp", "boltdb", transport, tuned=True)
 
 
-OURS_GRPC = Subject("pyraft", "lmdb", "grpc")
-OURS_TCP = Subject("pyraft", "lmdb", "tcp")
-OURS_MEMORY = Subject("pyraft", "memory", "tcp")
-OURS = [OURS_TCP, OURS_GRPC, OURS_MEMORY]
+PYRAFT_GRPC = Subject("pyraft", "lmdb", "grpc")
+PYRAFT_TCP = Subject("pyraft", "lmdb", "tcp")
+PYRAFT_MEMORY = Subject("pyraft", "memory", "tcp")
+PYRAFT = [PYRAFT_TCP, PYRAFT_GRPC, PYRAFT_MEMORY]
 GO = [
     Subject("hashicorp", store, transport, tuned)
     for store in ("boltdb", "wal")
@@ -127,16 +131,18 @@ GO = [
 ]
 GO += [Subject("hashicorp", store, "tcp", True) for store in ("boltdb-cached", "wal-cached")]
 GO_MEMORY = [Subject("hashicorp", "memory", "tcp", tuned) for tuned in (False, True)]
-OURS_MEMORY_GRPC = Subject("pyraft", "memory", "grpc")
+PYRAFT_MEMORY_GRPC = Subject("pyraft", "memory", "grpc")
 PYSYNCOBJ = Subject("pysyncobj", "journal", "tcp")
-EVERY = {subject.name: subject for subject in [*OURS, OURS_MEMORY_GRPC, *GO, *GO_MEMORY, PYSYNCOBJ]}
+SUBJECTS_BY_NAME = {
+    subject.name: subject for subject in [*PYRAFT, PYRAFT_MEMORY_GRPC, *GO, *GO_MEMORY, PYSYNCOBJ]
+}
 MIXED = [
-    Mixed(leads, "lmdb", transport, third=third)
+    Mixed(leader, "lmdb", transport, third=third)
     for transport in ("tcp", "grpc")
-    for leads, third in (("pyraft", "hashicorp"), ("hashicorp", "pyraft"))
+    for leader, third in (("pyraft", "hashicorp"), ("hashicorp", "pyraft"))
 ]
 
 
-def pure_of(mixed: Subject) -> list[Subject]:
-    """The clusters of one library that ``mixed`` is compared with."""
-    return [_pure(library, mixed.transport) for library in ("pyraft", "hashicorp")]
+def baselines_for(mixed: Subject) -> list[Subject]:
+    """Return the single-library subjects that ``mixed`` is compared with."""
+    return [_single_library(library, mixed.transport) for library in ("pyraft", "hashicorp")]

@@ -1,4 +1,4 @@
-"""What the sessions say: rows for programs, tables for people (Markdown, also readable as it is)."""
+"""Format session results as JSON rows and as Markdown tables."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import Any
 
-from .plan import Group, Work
+from .plan import Case, Group
 from .results import Session
 from .statistics import Spread, median_interval, spread
 from .subjects import Subject
 
 _COLUMNS = 5
-"""Subjects beside each other in one table."""
+"""The maximum number of subjects in one table."""
 _LATENCIES = ("p50_us", "p99_us", "p999_us")
 _COSTS = {
     "leader_cpu_seconds_per_100k": "leader's CPU seconds per 100,000",
@@ -33,36 +33,36 @@ _PLAIN = (
 )
 
 Values = dict[tuple[str, str, str, str], dict[int, float]]
-"""By group, work, subject and figure: the value of each round."""
+"""The value of each round, keyed by group, case, subject and metric."""
 
 
-def values_of(groups: Iterable[Group], sessions: Iterable[Session]) -> Values:
-    """Every figure of the sessions that belong to ``groups`` and are not void."""
+def collect_values(groups: Iterable[Group], sessions: Iterable[Session]) -> Values:
+    """Collect the metrics of the valid sessions that belong to ``groups``."""
     wanted = {(group.name, group.digest()) for group in groups}
     found: Values = {}
     for session in sessions:
         if session.void or (session.group, session.digest) not in wanted:
             continue
-        for work, figures in session.figures.items():
-            for name, value in figures.items():
-                key = (session.group, work, session.subject, name)
+        for case, metrics in session.figures.items():
+            for name, value in metrics.items():
+                key = (session.group, case, session.subject, name)
                 found.setdefault(key, {})[session.round] = value
     return found
 
 
 def rows(values: Values) -> list[dict[str, Any]]:
-    """For programs: one row for each figure, with the median, the range and every round."""
+    """Return one JSON row per metric, with the median, the range and the value of each round."""
     made = []
-    for (group, work, subject, name), by_round in values.items():
+    for (group, case, subject, name), by_round in values.items():
         each = [by_round[round] for round in sorted(by_round)]
-        row = {"group": group, "work": work, "subject": subject, "figure": name, "values": each}
+        row = {"group": group, "work": case, "subject": subject, "figure": name, "values": each}
         made.append({**row, **vars(spread(each))})
     return made
 
 
 def report(groups: Sequence[Group], sessions: Sequence[Session]) -> str:
-    """Every table that the groups' kinds have."""
-    values = values_of(groups, sessions)
+    """Format all tables for ``groups``."""
+    values = collect_values(groups, sessions)
     parts = []
     for group in groups:
         if group.kind == "load":
@@ -77,13 +77,15 @@ def report(groups: Sequence[Group], sessions: Sequence[Session]) -> str:
 
 
 def load_tables(group: Group, values: Values) -> list[str]:
-    """Latency or throughput of each work; the largest throughput at the end."""
+    """Return tables with the latency or throughput of each case, and the peak throughput in the last row."""
     lines: list[list[str]] = []
-    for work in group.works:
-        lines.append([work.title, *(_cell(values, group, work, subject) for subject in group.subjects)])
-        if work.name == "one":
+    for case in group.cases:
+        lines.append([case.title, *(_cell(values, group, case, subject) for subject in group.subjects)])
+        if case.name == "one":
             for figure, title in (("p99_us", "p99"), ("p999_us", "p99.9")):
-                cells = [_figure(values, group, work.name, subject, figure) for subject in group.subjects]
+                cells = [
+                    _format_metric(values, group, case.name, subject, figure) for subject in group.subjects
+                ]
                 lines.append([f"one at a time, {title}", *cells])
     peaks = [peak(values, group, subject) for subject in group.subjects]
     lines.append(["largest throughput", *("–" if each is None else rate(each) for each in peaks)])
@@ -91,52 +93,52 @@ def load_tables(group: Group, values: Values) -> list[str]:
 
 
 def peak(values: Values, group: Group, subject: Subject) -> float | None:
-    """The largest median throughput of any work with plain commands."""
+    """Return the subject's highest median throughput over the write cases."""
     medians = [
         median(by_round.values())
-        for (name, work, whose, figure), by_round in values.items()
-        if (name, whose, figure) == (group.name, subject.name, "per_second")
-        and work.startswith(("clients", "tasks", "outstanding"))
+        for (name, case, subject_name, figure), by_round in values.items()
+        if (name, subject_name, figure) == (group.name, subject.name, "per_second")
+        and case.startswith(("clients", "tasks", "outstanding"))
     ]
     return max(medians, default=None)
 
 
 def cost_tables(group: Group, values: Values) -> list[str]:
-    """What the works with the most on their way cost in CPU, disk, network and memory."""
+    """Return tables of CPU, disk, network and memory usage for the sequential and the pipelined case."""
     tables = []
-    for work in group.works:
-        if work.name not in ("one", "outstanding-1024"):
+    for case in group.cases:
+        if case.name not in ("one", "outstanding-1024"):
             continue
         lines = []
         for figure, title in _COSTS.items():
             cells = []
             for subject in group.subjects:
-                by_round = values.get((group.name, work.name, subject.name, figure))
+                by_round = values.get((group.name, case.name, subject.name, figure))
                 cells.append("–" if not by_round else number(median(by_round.values())))
             lines.append([title, *cells])
-        tables += _in_columns(f"### {group.name}: what it costs, {work.title}", group.subjects, lines)
+        tables += _in_columns(f"### {group.name}: what it costs, {case.title}", group.subjects, lines)
     return tables
 
 
 def plain_tables(group: Group, values: Values) -> list[str]:
-    """A row for every work and each of its figures that says something new."""
+    """Return tables with one row per case and metric, omitting redundant metrics."""
     lines = []
-    names = dict.fromkeys((work, figure) for name, work, _, figure in values if name == group.name)
-    for work, figure in names:
+    names = dict.fromkeys((case, figure) for name, case, _, figure in values if name == group.name)
+    for case, figure in names:
         shown = (*_PLAIN, *_LATENCIES) if group.kind == "disturbed" else _PLAIN
-        if figure not in shown or (figure == "per_second" and (work, "p50_us") in names):
+        if figure not in shown or (figure == "per_second" and (case, "p50_us") in names):
             continue
-        cells = [_figure(values, group, work, subject, figure) for subject in group.subjects]
-        lines.append([f"{work}, {figure.replace('_', ' ')}", *cells])
+        cells = [_format_metric(values, group, case, subject, figure) for subject in group.subjects]
+        lines.append([f"{case}, {figure.replace('_', ' ')}", *cells])
     return _in_columns(_heading(group), group.subjects, lines)
 
 
 def failover_seconds(group: Group, subject: Subject, values: Values) -> list[float]:
-    """Of every kill in every round."""
+    """Return the failover time of every kill in every round."""
     return [
         value
-        for (name, _, whose, figure), by_round in values.items()
-        if (name, whose, figure) == (group.name, subject.name, "seconds")
+        for (name, _, subject_name, figure), by_round in values.items()
+        if (name, subject_name, figure) == (group.name, subject.name, "seconds")
         for value in by_round.values()
     ]
 
@@ -155,7 +157,7 @@ def failover_table(group: Group, values: Values) -> str:
 
 
 def void_lines(groups: Sequence[Group], sessions: Sequence[Session]) -> list[str]:
-    """Which rounds are void, and why: nothing is swept under the carpet."""
+    """Return a report section that lists each void attempt and its reason."""
     wanted = {(group.name, group.digest()) for group in groups}
     lines = [
         f"- {session.group}, round {session.round + 1}, {session.subject}: {_last_line(session.void)}"
@@ -173,19 +175,19 @@ def _heading(group: Group) -> str:
     return f"### {group.name}: {group.servers} server{'s' if group.servers > 1 else ''}"
 
 
-def _cell(values: Values, group: Group, work: Work, subject: Subject) -> str:
-    return _figure(values, group, work.name, subject, work.figure)
+def _cell(values: Values, group: Group, case: Case, subject: Subject) -> str:
+    return _format_metric(values, group, case.name, subject, case.figure)
 
 
-def _figure(values: Values, group: Group, work: str, subject: Subject, figure: str) -> str:
-    by_round = values.get((group.name, work, subject.name, figure))
+def _format_metric(values: Values, group: Group, case: str, subject: Subject, figure: str) -> str:
+    by_round = values.get((group.name, case, subject.name, figure))
     if not by_round:
-        return "failed" if (group.name, work, subject.name, "failed") in values else "–"
+        return "failed" if (group.name, case, subject.name, "failed") in values else "–"
     return with_range(spread(list(by_round.values())), figure)
 
 
 def with_range(found: Spread, figure: str) -> str:
-    """``12.3 k/s (11.0–14.1)``; without a range if there was one round only."""
+    """Format a median with its range, as in ``12.3 k/s (11.0–14.1)``. A single round has no range."""
     if figure in _LATENCIES:
         show, unit = microseconds(found.median)
         scale = 1 if unit == "µs" else 1000
@@ -213,22 +215,22 @@ def number(value: float) -> str:
 
 
 def _in_columns(heading: str, subjects: Sequence[Subject], lines: list[list[str]]) -> list[str]:
-    """Tables of at most ``_COLUMNS`` subjects each, without rows that nobody has a value in."""
+    """Split ``lines`` into tables of at most ``_COLUMNS`` subjects, omitting empty rows."""
     tables = []
     for first in range(0, len(subjects), _COLUMNS):
         some = subjects[first : first + _COLUMNS]
         titles = ["", *(subject.title for subject in some)]
-        chosen = [[line[0], *line[1 + first : 1 + first + _COLUMNS]] for line in lines]
-        chosen = [line for line in chosen if set(line[1:]) != {"–"}]
-        if chosen:
-            tables.append(f"{heading}\n\n{markdown([titles, *chosen])}")
+        selected = [[line[0], *line[1 + first : 1 + first + _COLUMNS]] for line in lines]
+        selected = [line for line in selected if set(line[1:]) != {"–"}]
+        if selected:
+            tables.append(f"{heading}\n\n{markdown([titles, *selected])}")
             heading = f"{heading.removesuffix(', continued')}, continued"
     return tables
 
 
 def markdown(lines: list[list[str]]) -> str:
-    """A table whose columns stand below each other also where nobody renders it."""
-    widths = [max(len(line[place]) for line in lines) for place in range(len(lines[0]))]
+    """Format a Markdown table, padded so that the columns also line up as plain text."""
+    widths = [max(len(line[i]) for line in lines) for i in range(len(lines[0]))]
 
     def row(cells: list[str]) -> str:
         padded = [cells[0].ljust(widths[0])]

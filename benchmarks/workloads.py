@@ -1,8 +1,8 @@
-"""The loads, as they run inside the leader's process.  benchmarks/go/workloads.go has the same ones.
+"""The workloads, which run in the leader's process. benchmarks/go/workloads.go mirrors them.
 
-Each takes anything whose ``apply(command)`` returns a future, and returns plain numbers: how many
-operations it ``submitted`` in all, and what it saw after its warm-up.  Seconds unless a name says
-otherwise.
+Each workload takes an object whose ``apply(command)`` returns a future. It returns a dict of metrics:
+``submitted`` counts all operations, and the other metrics exclude the warm-up. Times are in seconds unless a
+name gives another unit.
 """
 
 from __future__ import annotations
@@ -18,21 +18,23 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 TIMEOUT = 60.0
-_AT_ONCE = 64
-"""Blocked clients that begin together."""
-_BETWEEN_SECONDS = 0.005
+_RELEASE_BATCH = 64
+"""The number of blocking clients that are released together."""
+_RELEASE_INTERVAL = 0.005
 _STACK_BYTES = 256 * 1024
-"""Of each client's thread: there are up to 4,096 of them."""
+"""The stack size of each client thread. It is small because there can be 4,096 threads."""
 
-Figures = dict[str, float]
+Metrics = dict[str, float]
 
 
 class UnsupportedError(Exception):
-    """This library has no such operation."""
+    """The library under test does not support the operation."""
 
 
 def commands(client: int, size: int) -> Callable[[], bytes]:
-    """A function that makes distinct commands, so that a lost, doubled or exchanged one shows."""
+    """Return a factory for unique commands, so that loss, duplication or reordering changes the
+    checksum.
+    """
     head = client.to_bytes(8, "big")
     tail = bytes(size - 16)
     number = 0
@@ -46,7 +48,7 @@ def commands(client: int, size: int) -> Callable[[], bytes]:
 
 
 def operation(raft: Any, name: str, client: int, size: int) -> Callable[[], Any]:
-    """What one client does again and again: a call that returns a future."""
+    """Return a callable that starts one operation for ``client`` and returns its future."""
     if not hasattr(raft, name):
         raise UnsupportedError(name)
     if name != "apply":
@@ -57,8 +59,8 @@ def operation(raft: Any, name: str, client: int, size: int) -> Callable[[], Any]
     return lambda: apply(make())
 
 
-class Tally:
-    """What the clients have done; each writes only its own places."""
+class ClientStats:
+    """Counts and latencies per client. Each client writes only its own slots, so no lock is needed."""
 
     def __init__(self, clients: int) -> None:
         self.counts = [0] * clients
@@ -70,19 +72,19 @@ class Tally:
         self._since = 0.0
         self._rate = 0.0
 
-    def begin(self) -> None:
+    def start_measuring(self) -> None:
         self.is_counting = True
         self._total, self._since = sum(self.counts), time.perf_counter()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._rate = (sum(self.counts) - self._total) / (time.perf_counter() - self._since)
-        self.is_stopped = True  # a latency that ends later counts: else the longest would not
+        self.is_stopped = True  # operations still in flight are recorded too, or the slowest would be missed
 
-    def figures(self) -> Figures:
-        """What all clients together saw.
+    def metrics(self) -> Metrics:
+        """Return the combined metrics of all clients.
 
         Raises:
-            BaseException: the first failure of any of them.
+            BaseException: The first exception that any client raised.
         """
         if self.failures:
             raise self.failures[0]
@@ -93,8 +95,8 @@ class Tally:
         }
 
 
-def percentiles(times: list[float]) -> Figures:
-    """Of latencies in seconds: p50, p99 and p99.9 in microseconds; empty without any."""
+def percentiles(times: list[float]) -> Metrics:
+    """Return p50, p99 and p99.9 in microseconds for latencies in seconds, or an empty dict if there are none."""
     if not times:
         return {}
     times.sort()
@@ -112,93 +114,94 @@ def clients(
     operation: str = "apply",
     busy: bool = False,
     switch_interval: float | None = None,
-) -> Figures:
-    """Threads that each wait for their own operation; one of them is the test of latency.
+) -> Metrics:
+    """Run threads that each wait for one operation at a time. With one client, this measures latency.
 
     Args:
-        busy: another thread of the process burns CPU in Python meanwhile.
-        switch_interval: what the interpreter's switch interval is set to meanwhile.
+        busy: Whether another thread runs CPU-bound Python code during the workload.
+        switch_interval: The value for ``sys.setswitchinterval`` during the workload.
     """
-    tally = Tally(clients)
+    stats = ClientStats(clients)
     calls = [globals()["operation"](raft, operation, number, size) for number in range(clients)]
 
-    gates = [threading.Event() for _ in range(0, clients, _AT_ONCE)]
+    gates = [threading.Event() for _ in range(0, clients, _RELEASE_BATCH)]
 
     def client(number: int) -> None:
-        call, times, clock = calls[number], tally.times[number], time.perf_counter
-        gates[number // _AT_ONCE].wait()
+        call, times, clock = calls[number], stats.times[number], time.perf_counter
+        gates[number // _RELEASE_BATCH].wait()
         try:
-            while not tally.is_stopped:
-                began = clock()
+            while not stats.is_stopped:
+                start = clock()
                 call().result(TIMEOUT)
-                tally.counts[number] += 1
-                if tally.is_counting:
-                    times.append(clock() - began)
+                stats.counts[number] += 1
+                if stats.is_counting:
+                    times.append(clock() - start)
         except BaseException as error:
-            tally.failures.append(error)
+            stats.failures.append(error)
 
     before = threading.stack_size(_STACK_BYTES)
     threads = [threading.Thread(target=client, args=(number,)) for number in range(clients)]
-    with burning() if busy else contextlib.nullcontext(), switching(switch_interval):
-        # A thread that starts beside others at work takes 10 ms to say that it runs.
+    with busy_thread() if busy else contextlib.nullcontext(), thread_switch_interval(switch_interval):
+        # Start all threads before releasing any: next to busy threads, each start takes 10 ms.
         for thread in threads:
             thread.start()
         threading.stack_size(before)
-        # All at once would keep the leader's own threads from running for a second: it would step down.
+        # Releasing all clients at once would starve the leader's threads for a second, and it would step
+        # down.
         for gate in gates:
             gate.set()
-            time.sleep(_BETWEEN_SECONDS)
+            time.sleep(_RELEASE_INTERVAL)
         time.sleep(warm_up)
-        tally.begin()
+        stats.start_measuring()
         time.sleep(seconds)
-        tally.end()
+        stats.stop()
         for thread in threads:
             thread.join()
-    return tally.figures()
+    return stats.metrics()
 
 
-def tasks(raft: Any, *, size: int, seconds: float, warm_up: float, clients: int) -> Figures:
-    """The same with asyncio tasks of one loop, each awaiting its own command."""
-    tally = Tally(clients)
+def tasks(raft: Any, *, size: int, seconds: float, warm_up: float, clients: int) -> Metrics:
+    """Run asyncio tasks on one event loop, each awaiting one command at a time."""
+    stats = ClientStats(clients)
 
     async def client(number: int) -> None:
-        call, times, clock = operation(raft, "apply", number, size), tally.times[number], time.perf_counter
+        call, times, clock = operation(raft, "apply", number, size), stats.times[number], time.perf_counter
         try:
-            while not tally.is_stopped:
-                began = clock()
+            while not stats.is_stopped:
+                start = clock()
                 await awaitable(call())
-                tally.counts[number] += 1
-                if tally.is_counting:
-                    times.append(clock() - began)
+                stats.counts[number] += 1
+                if stats.is_counting:
+                    times.append(clock() - start)
         except BaseException as error:
-            tally.failures.append(error)
+            stats.failures.append(error)
 
-    async def all_of_them() -> None:
+    async def run_clients() -> None:
         running = [asyncio.create_task(client(number)) for number in range(clients)]
         await asyncio.sleep(warm_up)
-        tally.begin()
+        stats.start_measuring()
         await asyncio.sleep(seconds)
-        tally.end()
+        stats.stop()
         await asyncio.gather(*running)
 
-    asyncio.run(all_of_them())
-    return tally.figures()
+    asyncio.run(run_clients())
+    return stats.metrics()
 
 
 def awaitable(future: Any) -> Any:
-    """The future itself if it can be awaited, or what asyncio makes of it."""
+    """Return ``future`` if it is awaitable, or else an asyncio wrapper for it."""
     return future if hasattr(future, "__await__") else asyncio.wrap_future(future)
 
 
-def outstanding(raft: Any, *, size: int, seconds: float, warm_up: float, window: int) -> Figures:
-    """One producer that keeps ``window`` commands on their way, and waits for the oldest.
+def outstanding(raft: Any, *, size: int, seconds: float, warm_up: float, window: int) -> Metrics:
+    """Run one producer that keeps ``window`` commands in flight and always waits for the oldest.
 
-    What is counted begins and ends with nothing on its way.
+    The measured period starts and ends with no commands in flight.
     """
     make = commands(0, size)
     warm, _ = _produce(raft.apply, make, window, warm_up)
-    counted, took = _produce(raft.apply, make, window, seconds)
-    return {"submitted": warm + counted, "per_second": counted / took}
+    counted, elapsed = _produce(raft.apply, make, window, seconds)
+    return {"submitted": warm + counted, "per_second": counted / elapsed}
 
 
 def _produce(
@@ -206,34 +209,34 @@ def _produce(
 ) -> tuple[int, float]:
     waiting: deque[Any] = deque()
     submitted = 0
-    began = time.perf_counter()
-    while submitted % 64 or time.perf_counter() - began < seconds:
+    start = time.perf_counter()
+    while submitted % 64 or time.perf_counter() - start < seconds:
         if len(waiting) >= window:
             waiting.popleft().result(TIMEOUT)
         waiting.append(apply(make()))
         submitted += 1
     for future in waiting:
         future.result(TIMEOUT)
-    return submitted, time.perf_counter() - began
+    return submitted, time.perf_counter() - start
 
 
-def fill(raft: Any, *, size: int, count: int, window: int) -> Figures:
-    """Exactly ``count`` commands, for what depends on how many there were."""
+def fill(raft: Any, *, size: int, count: int, window: int) -> Metrics:
+    """Submit exactly ``count`` commands, for measurements that depend on the log length."""
     make, apply = commands(0, size), raft.apply
     waiting: deque[Any] = deque()
-    began = time.perf_counter()
+    start = time.perf_counter()
     for _ in range(count):
         if len(waiting) >= window:
             waiting.popleft().result(TIMEOUT)
         waiting.append(apply(make()))
     for future in waiting:
         future.result(TIMEOUT)
-    return {"submitted": count, "per_second": count / (time.perf_counter() - began)}
+    return {"submitted": count, "per_second": count / (time.perf_counter() - start)}
 
 
 @contextlib.contextmanager
-def burning() -> Iterator[None]:
-    """A thread computes in Python for as long as this lasts, as one of an embedding program may."""
+def busy_thread() -> Iterator[None]:
+    """Run a CPU-bound Python thread during the block, as an application that embeds pyraft might."""
     stop = threading.Event()
 
     def burn() -> None:
@@ -252,8 +255,8 @@ def burning() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def switching(interval: float | None) -> Iterator[None]:
-    """The interpreter switches threads after ``interval`` seconds for as long as this lasts."""
+def thread_switch_interval(interval: float | None) -> Iterator[None]:
+    """Set the interpreter's thread switch interval during the block."""
     before = sys.getswitchinterval()
     if interval is not None:
         sys.setswitchinterval(interval)
@@ -263,7 +266,7 @@ def switching(interval: float | None) -> Iterator[None]:
         sys.setswitchinterval(before)
 
 
-WORKLOADS: dict[str, Callable[..., Figures]] = {
+WORKLOADS: dict[str, Callable[..., Metrics]] = {
     "clients": clients,
     "tasks": tasks,
     "outstanding": outstanding,

@@ -9,14 +9,14 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// tally counts commands and chains their bytes, so that servers can be compared.
-type tally struct {
+// checksumFSM is a state machine that keeps a count and a running checksum of its commands, for comparing servers.
+type checksumFSM struct {
 	lock   sync.Mutex
 	count  uint64
 	digest uint32
 }
 
-func (t *tally) Apply(entry *raft.Log) any {
+func (t *checksumFSM) Apply(entry *raft.Log) any {
 	t.lock.Lock()
 	defer t.lock.Unlock()
 	t.count++
@@ -24,18 +24,18 @@ func (t *tally) Apply(entry *raft.Log) any {
 	return t.count
 }
 
-func (t *tally) state() (uint64, uint32) {
+func (t *checksumFSM) state() (uint64, uint32) {
 	t.lock.Lock()
 	defer t.lock.Unlock()
 	return t.count, t.digest
 }
 
-func (t *tally) Snapshot() (raft.FSMSnapshot, error) {
+func (t *checksumFSM) Snapshot() (raft.FSMSnapshot, error) {
 	count, digest := t.state()
 	return &saved{[]uint64{count, uint64(digest)}}, nil
 }
 
-func (t *tally) Restore(source io.ReadCloser) error {
+func (t *checksumFSM) Restore(source io.ReadCloser) error {
 	defer source.Close()
 	var values []uint64
 	if err := json.NewDecoder(source).Decode(&values); err != nil {

@@ -1,7 +1,7 @@
-// One hashicorp/raft server as a process of its own: the peer that the benchmarks compare with.
+// This command runs one hashicorp/raft server for the benchmarks to compare pyraft with.
 //
-// It takes orders on standard input and answers on standard output, one JSON object per line,
-// exactly as benchmarks/server.py does; it ends when its input does.
+// Like benchmarks/server.py, it reads requests from standard input and writes responses to
+// standard output, one JSON object per line. It exits at end of input.
 package main
 
 import (
@@ -14,14 +14,14 @@ import (
 	"time"
 )
 
-type order struct {
+type request struct {
 	Do   string          `json:"do"`
 	With json.RawMessage `json:"with"`
 }
 
 func main() {
 	if len(os.Args) == 2 && os.Args[1] == "versions" {
-		answer(versions(), nil)
+		respond(versions(), nil)
 		return
 	}
 	var given settings
@@ -35,21 +35,21 @@ func main() {
 	if err := node.waitForLeader(30 * time.Second); err != nil {
 		fatal(err)
 	}
-	answer(map[string]any{"library": "hashicorp/raft"}, nil)
+	respond(map[string]any{"library": "hashicorp/raft"}, nil)
 	lines := bufio.NewScanner(os.Stdin)
 	lines.Buffer(make([]byte, 1<<16), 1<<20)
 	for lines.Scan() {
-		var next order
+		var next request
 		if err := json.Unmarshal(lines.Bytes(), &next); err != nil {
 			fatal(err)
 		}
-		answer(node.obey(next))
+		respond(node.handle(next))
 	}
 	node.close()
 }
 
-// answer prints one line: what an order returned, or what went wrong.
-func answer(result any, err error) {
+// respond prints a request's result or error as one line of JSON.
+func respond(result any, err error) {
 	line := map[string]any{"ok": result}
 	if err != nil {
 		line = map[string]any{"error": err.Error()}

@@ -40,13 +40,13 @@ type store interface {
 	raft.StableStore
 }
 
-// cachedEntries is more than is ever on its way to a follower, so that none is read from the disk again.
+// cachedEntries exceeds the number of entries ever in flight, so replication never reads from disk.
 const cachedEntries = 16384
 
 type node struct {
 	id    string
 	raft  *raft.Raft
-	fsm   *tally
+	fsm   *checksumFSM
 	store store
 }
 
@@ -71,7 +71,7 @@ func open(given settings) (*node, error) {
 	if err := bootstrap(given, config, store, snapshots, trans); err != nil {
 		return nil, err
 	}
-	fsm := &tally{}
+	fsm := &checksumFSM{}
 	var logs raft.LogStore = store
 	if strings.HasSuffix(given.Store, "-cached") {
 		if logs, err = raft.NewLogCache(cachedEntries, store); err != nil {
@@ -124,7 +124,7 @@ func openStore(given settings) (store, error) {
 	case "memory":
 		return raft.NewInmemStore(), nil
 	}
-	return nil, fmt.Errorf("no such store: %q", given.Store)
+	return nil, fmt.Errorf("unknown store: %q", given.Store)
 }
 
 func openTransport(given settings, logger hclog.Logger) (raft.Transport, error) {
@@ -143,7 +143,7 @@ func openTransport(given settings, logger hclog.Logger) (raft.Transport, error) 
 		return raft.NewTCPTransportWithLogger(address, advertise, 3, 10*time.Second, logger)
 	case "grpc":
 		manager := transport.New(raft.ServerAddress(address), []grpc.DialOption{grpc.WithInsecure()})
-		// gRPC's own limit of 4 MiB would stop the larger commands.
+		// gRPC's default limit of 4 MiB would reject batches of large commands.
 		server := grpc.NewServer(grpc.MaxRecvMsgSize(math.MaxInt32))
 		manager.Register(server)
 		listener, err := net.Listen("tcp", address)
@@ -153,7 +153,7 @@ func openTransport(given settings, logger hclog.Logger) (raft.Transport, error) 
 		go func() { _ = server.Serve(listener) }()
 		return manager.Transport(), nil
 	}
-	return nil, fmt.Errorf("no such transport: %q", given.Transport)
+	return nil, fmt.Errorf("unknown transport: %q", given.Transport)
 }
 
 func bootstrap(
@@ -178,7 +178,7 @@ func (n *node) waitForLeader(limit time.Duration) error {
 			return nil
 		}
 	}
-	return errors.New("no leader in time")
+	return errors.New("timed out waiting for a leader")
 }
 
 func (n *node) close() {

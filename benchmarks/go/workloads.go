@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// work is one load, as it runs inside the leader's process; workloads.py has the same ones.
+// work holds the arguments of a workload, which runs in the leader's process. See also workloads.py.
 type work struct {
 	Workload  string  `json:"workload"`
 	Size      int     `json:"size"`
@@ -23,9 +23,9 @@ type work struct {
 	Busy      bool    `json:"busy"`
 }
 
-type figures map[string]float64
+type metrics map[string]float64
 
-func (n *node) run(with work) (figures, error) {
+func (n *node) run(with work) (metrics, error) {
 	if with.Operation == "" {
 		with.Operation = "apply"
 	}
@@ -40,7 +40,7 @@ func (n *node) run(with work) (figures, error) {
 	return nil, fmt.Errorf("unsupported: %s", with.Workload)
 }
 
-// commands makes distinct commands, so that a lost, doubled or exchanged one shows in the digest.
+// commands generates unique commands, so that loss, duplication or reordering changes the checksum.
 type commands struct {
 	client, number uint64
 	size           int
@@ -51,14 +51,14 @@ func newCommands(client uint64, size int) *commands {
 }
 
 func (c *commands) next() []byte {
-	command := make([]byte, c.size) // the library keeps it, so each has its own
+	command := make([]byte, c.size) // the library retains the slice, so it cannot be reused
 	binary.BigEndian.PutUint64(command, c.client)
 	binary.BigEndian.PutUint64(command[8:], c.number)
 	c.number++
 	return command
 }
 
-// operation returns what one client does again and again.
+// operation returns a function that performs one operation for a client and waits for it.
 func (n *node) operation(name string, client uint64, size int) (func() error, error) {
 	own := newCommands(client, size)
 	switch name {
@@ -71,14 +71,14 @@ func (n *node) operation(name string, client uint64, size int) (func() error, er
 }
 
 type client struct {
-	_     [64]byte // each on a cache line of its own
+	_     [64]byte // padding against false sharing
 	count atomic.Uint64
 	took  []time.Duration
 	err   error
 }
 
-// clients lets goroutines each wait for their own operation; one of them is the latency test.
-func (n *node) clients(with work) (figures, error) {
+// clients runs goroutines that each wait for one operation at a time. With one client, it measures latency.
+func (n *node) clients(with work) (metrics, error) {
 	if with.Busy {
 		stop := burn()
 		defer stop()
@@ -95,12 +95,12 @@ func (n *node) clients(with work) (figures, error) {
 		go func(me *client) {
 			defer running.Done()
 			for !stopped.Load() {
-				began := time.Now()
+				start := time.Now()
 				if me.err = do(); me.err != nil {
 					return
 				}
 				if counting.Load() {
-					me.took = append(me.took, time.Since(began))
+					me.took = append(me.took, time.Since(start))
 				}
 				me.count.Add(1)
 			}
@@ -108,12 +108,12 @@ func (n *node) clients(with work) (figures, error) {
 	}
 	time.Sleep(seconds(with.WarmUp))
 	counting.Store(true)
-	before, began := total(all), time.Now()
+	before, start := total(all), time.Now()
 	time.Sleep(seconds(with.Seconds))
 	after, ended := total(all), time.Now()
-	stopped.Store(true) // a latency that ends later counts: else the longest would not
+	stopped.Store(true) // operations still in flight are recorded too, or the slowest would be missed
 	running.Wait()
-	return summary(all, float64(after-before)/ended.Sub(began).Seconds())
+	return summary(all, float64(after-before)/ended.Sub(start).Seconds())
 }
 
 func total(all []client) (sum uint64) {
@@ -123,7 +123,7 @@ func total(all []client) (sum uint64) {
 	return sum
 }
 
-func summary(all []client, perSecond float64) (figures, error) {
+func summary(all []client, perSecond float64) (metrics, error) {
 	var took []time.Duration
 	for i := range all {
 		if all[i].err != nil {
@@ -131,7 +131,7 @@ func summary(all []client, perSecond float64) (figures, error) {
 		}
 		took = append(took, all[i].took...)
 	}
-	found := figures{"submitted": float64(total(all)), "per_second": perSecond}
+	found := metrics{"submitted": float64(total(all)), "per_second": perSecond}
 	if len(took) > 0 {
 		slices.Sort(took)
 		for name, share := range map[string]float64{"p50_us": 0.5, "p99_us": 0.99, "p999_us": 0.999} {
@@ -155,9 +155,9 @@ func burn() func() {
 
 type waiter interface{ Error() error }
 
-// outstanding is one producer that keeps a window of commands on their way and waits for the oldest.
-// What is counted begins and ends with nothing on its way.
-func (n *node) outstanding(with work) (figures, error) {
+// outstanding runs one producer that keeps a window of commands in flight and waits for the oldest.
+// The measured period starts and ends with no commands in flight.
+func (n *node) outstanding(with work) (metrics, error) {
 	own := newCommands(0, with.Size)
 	warm, _, err := n.produce(own, with.Window, seconds(with.WarmUp))
 	if err != nil {
@@ -167,14 +167,14 @@ func (n *node) outstanding(with work) (figures, error) {
 	if err != nil {
 		return nil, err
 	}
-	return figures{"submitted": float64(warm + counted), "per_second": float64(counted) / took.Seconds()}, nil
+	return metrics{"submitted": float64(warm + counted), "per_second": float64(counted) / took.Seconds()}, nil
 }
 
 func (n *node) produce(own *commands, window int, limit time.Duration) (int, time.Duration, error) {
 	ring := make([]waiter, window)
-	began := time.Now()
+	start := time.Now()
 	submitted := 0
-	for submitted%64 != 0 || time.Since(began) < limit {
+	for submitted%64 != 0 || time.Since(start) < limit {
 		place := submitted % window
 		if submitted >= window {
 			if err := ring[place].Error(); err != nil {
@@ -189,14 +189,14 @@ func (n *node) produce(own *commands, window int, limit time.Duration) (int, tim
 			return 0, 0, err
 		}
 	}
-	return submitted, time.Since(began), nil
+	return submitted, time.Since(start), nil
 }
 
-// fill submits exactly so many commands, for what depends on how many there were.
-func (n *node) fill(with work) (figures, error) {
+// fill submits an exact number of commands, for measurements that depend on the log length.
+func (n *node) fill(with work) (metrics, error) {
 	own := newCommands(0, with.Size)
 	ring := make([]waiter, with.Window)
-	began := time.Now()
+	start := time.Now()
 	for i := 0; i < with.Count+with.Window; i++ {
 		place := i % with.Window
 		if ring[place] != nil {
@@ -209,7 +209,7 @@ func (n *node) fill(with work) (figures, error) {
 			ring[place] = n.raft.Apply(own.next(), 0)
 		}
 	}
-	return figures{
-		"submitted": float64(with.Count), "per_second": float64(with.Count) / time.Since(began).Seconds(),
+	return metrics{
+		"submitted": float64(with.Count), "per_second": float64(with.Count) / time.Since(start).Seconds(),
 	}, nil
 }

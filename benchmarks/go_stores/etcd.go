@@ -9,17 +9,17 @@ import (
 	"go.uber.org/zap"
 )
 
-// etcdStore speaks to etcd with its own client.
+// etcdStore accesses etcd through its official client.
 type etcdStore struct {
 	client *clientv3.Client
 	size   int
 }
 
-func connectEtcd(wanted order) (store, error) {
+func connectEtcd(spec loadSpec) (store, error) {
 	client, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{wanted.Server}, DialTimeout: 10 * time.Second, Logger: zap.NewNop(),
+		Endpoints: []string{spec.Server}, DialTimeout: 10 * time.Second, Logger: zap.NewNop(),
 	})
-	return &etcdStore{client, wanted.Size}, err
+	return &etcdStore{client, spec.Size}, err
 }
 
 func (s *etcdStore) put(ctx context.Context, key string) error {
@@ -55,19 +55,19 @@ func (s *etcdStore) watch(ctx context.Context, key string, ready func(), seen fu
 
 func (s *etcdStore) close() { s.client.Close() }
 
-// leaderOf asks all members until one leads.
-func leaderOf(members []string) (string, error) {
+// findLeader polls the members until one of them is the leader.
+func findLeader(members []string) (string, error) {
 	for deadline := time.Now().Add(60 * time.Second); time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
 		for _, member := range members {
-			if leads(member) {
+			if isLeader(member) {
 				return member, nil
 			}
 		}
 	}
-	return "", fmt.Errorf("nobody leads")
+	return "", fmt.Errorf("timed out waiting for a leader")
 }
 
-func leads(member string) bool {
+func isLeader(member string) bool {
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{member}, DialTimeout: 2 * time.Second, Logger: zap.NewNop(),
 	})

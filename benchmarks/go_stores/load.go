@@ -10,7 +10,7 @@ import (
 
 const watchers = 1000
 
-// value is what each write stores: 100 bytes.
+// value is the 100-byte value that each write stores.
 var value = []byte("0123456789012345678901234567890123456789012345678901234567890123456789012345678901234567890123456789")
 
 // store is one client's connection to a store.
@@ -18,32 +18,32 @@ type store interface {
 	put(ctx context.Context, key string) error
 	get(ctx context.Context, key string) error
 	batch(ctx context.Context) error
-	// watch calls seen for each change of key, until ctx ends; ready once the server has begun.
+	// watch calls ready once the watch is established, then seen for each change of key until ctx is done.
 	watch(ctx context.Context, key string, ready func(), seen func()) error
 	close()
 }
 
-func connect(wanted order) (store, error) {
-	if wanted.Kind == "etcd" {
-		return connectEtcd(wanted)
+func connect(spec loadSpec) (store, error) {
+	if spec.Kind == "etcd" {
+		return connectEtcd(spec)
 	}
-	return connectPyraft(wanted), nil
+	return connectPyraft(spec), nil
 }
 
-// run returns how many requests came back in the measured time, and how long they took.
-func run(wanted order) (map[string]float64, error) {
-	if wanted.Work == "watch" {
-		return runWatches(wanted)
+// run executes the load and returns the count and the latencies of the requests in the measured period.
+func run(spec loadSpec) (map[string]float64, error) {
+	if spec.Work == "watch" {
+		return runWatches(spec)
 	}
-	begin := time.Now().Add(seconds(wanted.WarmUp))
-	end := begin.Add(seconds(wanted.Seconds))
+	begin := time.Now().Add(seconds(spec.WarmUp))
+	end := begin.Add(seconds(spec.Seconds))
 	ctx, cancel := context.WithDeadline(context.Background(), end.Add(30*time.Second))
 	defer cancel()
-	times := make([][]float64, wanted.Clients)
-	failures := make(chan error, wanted.Clients)
+	times := make([][]float64, spec.Clients)
+	failures := make(chan error, spec.Clients)
 	var clients sync.WaitGroup
-	for number := range wanted.Clients {
-		client, err := connect(wanted)
+	for number := range spec.Clients {
+		client, err := connect(spec)
 		if err != nil {
 			return nil, err
 		}
@@ -61,7 +61,7 @@ func run(wanted order) (map[string]float64, error) {
 				if began.After(end) {
 					return
 				}
-				if err := one(ctx, client, wanted.Work, key); err != nil {
+				if err := sendOne(ctx, client, spec.Work, key); err != nil {
 					failures <- err
 					return
 				}
@@ -77,10 +77,10 @@ func run(wanted order) (map[string]float64, error) {
 		return nil, err
 	default:
 	}
-	return figures(times, wanted.Seconds)
+	return summarize(times, spec.Seconds)
 }
 
-func one(ctx context.Context, client store, work string, key string) error {
+func sendOne(ctx context.Context, client store, work string, key string) error {
 	switch work {
 	case "put":
 		return client.put(ctx, key)
@@ -89,16 +89,16 @@ func one(ctx context.Context, client store, work string, key string) error {
 	case "batch":
 		return client.batch(ctx)
 	}
-	return fmt.Errorf("no work %q", work)
+	return fmt.Errorf("unknown workload %q", work)
 }
 
-func figures(times [][]float64, seconds float64) (map[string]float64, error) {
+func summarize(times [][]float64, seconds float64) (map[string]float64, error) {
 	var all []float64
 	for _, some := range times {
 		all = append(all, some...)
 	}
 	if len(all) == 0 {
-		return nil, fmt.Errorf("nothing came back")
+		return nil, fmt.Errorf("no request completed")
 	}
 	sort.Float64s(all)
 	return map[string]float64{
@@ -109,11 +109,11 @@ func figures(times [][]float64, seconds float64) (map[string]float64, error) {
 	}, nil
 }
 
-// runWatches writes one key again and again, each time once all watchers have seen the last write.
-func runWatches(wanted order) (map[string]float64, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), seconds(wanted.Seconds)+60*time.Second)
+// runWatches writes one key repeatedly, each time after all watchers have seen the previous write.
+func runWatches(spec loadSpec) (map[string]float64, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), seconds(spec.Seconds)+60*time.Second)
 	defer cancel()
-	writer, err := connect(wanted)
+	writer, err := connect(spec)
 	if err != nil {
 		return nil, err
 	}
@@ -136,10 +136,10 @@ func runWatches(wanted order) (map[string]float64, error) {
 	select {
 	case <-begun:
 	case err := <-failures:
-		return nil, fmt.Errorf("a watch did not begin: %v", err)
+		return nil, fmt.Errorf("failed to start a watch: %v", err)
 	}
 	var times []float64
-	for end := time.Now().Add(seconds(wanted.Seconds)); time.Now().Before(end); {
+	for end := time.Now().Add(seconds(spec.Seconds)); time.Now().Before(end); {
 		began := time.Now()
 		if err := writer.put(ctx, key); err != nil {
 			return nil, err
@@ -148,10 +148,10 @@ func runWatches(wanted order) (map[string]float64, error) {
 			select {
 			case <-seen:
 			case err := <-failures:
-				return nil, fmt.Errorf("a watch ended: %v", err)
+				return nil, fmt.Errorf("a watch ended unexpectedly: %v", err)
 			}
 		}
 		times = append(times, time.Since(began).Seconds())
 	}
-	return figures([][]float64{times}, wanted.Seconds)
+	return summarize([][]float64{times}, spec.Seconds)
 }

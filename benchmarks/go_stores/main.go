@@ -1,4 +1,4 @@
-// One program for the comparison of stores: etcd's own server, and the load for it and for pyraft's.
+// This command contains an etcd server and a load generator for both etcd and pyraft.
 package main
 
 import (
@@ -12,16 +12,16 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdmain"
 )
 
-// order is what the Python side asks for; one a process.
-type order struct {
+// loadSpec describes the load that the Python driver requests. Each process runs one load.
+type loadSpec struct {
 	Kind    string // "pyraft" or "etcd"
-	Server  string // host:port of the leader's port for clients
+	Server  string // the leader's client address, as host:port
 	Work    string // "put", "get", "batch" or "watch"
 	Clients int
 	Seconds float64
 	WarmUp  float64
-	Batch   []byte // pyraft: the command of a batch; base64 in JSON
-	Size    int    // how many keys a batch has
+	Batch   []byte // for pyraft, the encoded batch command (base64 in JSON)
+	Size    int    // number of keys in a batch
 }
 
 func main() {
@@ -29,24 +29,24 @@ func main() {
 	case len(os.Args) > 1 && os.Args[1] == "etcd":
 		etcdmain.Main(append([]string{"etcd"}, os.Args[2:]...))
 	case len(os.Args) == 3 && os.Args[1] == "leader":
-		leader, err := leaderOf(strings.Split(os.Args[2], ","))
-		answer(leader, err)
+		leader, err := findLeader(strings.Split(os.Args[2], ","))
+		respond(leader, err)
 	case len(os.Args) == 2 && os.Args[1] == "versions":
-		answer(versions(), nil)
+		respond(versions(), nil)
 	case len(os.Args) == 3 && os.Args[1] == "load":
-		var wanted order
-		if err := json.Unmarshal([]byte(os.Args[2]), &wanted); err != nil {
-			answer(nil, err)
+		var spec loadSpec
+		if err := json.Unmarshal([]byte(os.Args[2]), &spec); err != nil {
+			respond(nil, err)
 		}
-		figures, err := run(wanted)
-		answer(figures, err)
+		figures, err := run(spec)
+		respond(figures, err)
 	default:
 		fmt.Fprintln(os.Stderr, "usage: stores etcd FLAGS... | leader HOST:PORT,... | load JSON | versions")
 		os.Exit(2)
 	}
 }
 
-func answer(value any, err error) {
+func respond(value any, err error) {
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)

@@ -10,31 +10,31 @@ import (
 	"strings"
 )
 
-// pyraftStore speaks to pyraft's server over HTTP/1.1, as any program can: a connection for each client.
+// pyraftStore accesses pyraft over plain HTTP/1.1, with one connection per client.
 type pyraftStore struct {
-	client *http.Client
-	base   string
-	order  order
+	client   *http.Client
+	base     string
+	loadSpec loadSpec
 }
 
-func connectPyraft(wanted order) store {
+func connectPyraft(spec loadSpec) store {
 	transport := &http.Transport{MaxIdleConnsPerHost: 1, DisableCompression: true}
-	return &pyraftStore{&http.Client{Transport: transport}, "http://" + wanted.Server, wanted}
+	return &pyraftStore{&http.Client{Transport: transport}, "http://" + spec.Server, spec}
 }
 
 func (s *pyraftStore) put(ctx context.Context, key string) error {
-	return s.ask(ctx, http.MethodPut, "/v1/keys/"+key, value)
+	return s.send(ctx, http.MethodPut, "/v1/keys/"+key, value)
 }
 
 func (s *pyraftStore) get(ctx context.Context, key string) error {
-	return s.ask(ctx, http.MethodGet, "/v1/keys/"+key, nil)
+	return s.send(ctx, http.MethodGet, "/v1/keys/"+key, nil)
 }
 
 func (s *pyraftStore) batch(ctx context.Context) error {
-	return s.ask(ctx, http.MethodPost, "/v1/apply", s.order.Batch)
+	return s.send(ctx, http.MethodPost, "/v1/apply", s.loadSpec.Batch)
 }
 
-func (s *pyraftStore) ask(ctx context.Context, method string, path string, body []byte) error {
+func (s *pyraftStore) send(ctx context.Context, method string, path string, body []byte) error {
 	request, err := http.NewRequestWithContext(ctx, method, s.base+path, bytes.NewReader(body))
 	if err != nil {
 		return err

@@ -1,11 +1,11 @@
-"""What of a plan the command line chooses."""
+"""Tests for the benchmark command line and its filters."""
 
 from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
 
-from benchmarks.__main__ import chosen, heading, parse, with_compiled
+from benchmarks.__main__ import heading, parse, select_groups, with_compiled
 from benchmarks.plan import PLANS
 
 
@@ -13,11 +13,11 @@ def names(found):
     return {group.name: [subject.name for subject in group.subjects] for group in found}
 
 
-def test_without_options_a_plan_is_as_it_is():
-    assert chosen(PLANS["peers"](), parse(["peers"])) == PLANS["peers"]()
+def test_plan_is_unchanged_without_options():
+    assert select_groups(PLANS["peers"](), parse(["peers"])) == PLANS["peers"]()
 
 
-def test_groups_subjects_and_works_can_be_chosen():
+def test_groups_subjects_and_cases_can_be_filtered():
     arguments = parse(
         [
             "peers",
@@ -30,17 +30,17 @@ def test_groups_subjects_and_works_can_be_chosen():
         ]
     )
 
-    found = chosen(PLANS["peers"](), arguments)
+    found = select_groups(PLANS["peers"](), arguments)
 
     assert names(found) == {
         "load": ["pyraft-lmdb-tcp", "hashicorp-wal-tcp"],
         "failover": ["pyraft-lmdb-tcp"],
     }
-    assert [work.name for work in found[0].works] == ["one"]
+    assert [case.name for case in found[0].cases] == ["one"]
 
 
-def test_a_quick_look_is_short_and_not_mistaken_for_a_measurement():
-    quick = chosen(PLANS["peers"](), parse(["peers", "--quick"]))
+def test_quick_run_has_one_round_and_different_digests():
+    quick = select_groups(PLANS["peers"](), parse(["peers", "--quick"]))
 
     assert {group.rounds for group in quick} == {1}
     assert not {group.digest() for group in quick if group.kind == "load"} & {
@@ -48,12 +48,12 @@ def test_a_quick_look_is_short_and_not_mistaken_for_a_measurement():
     }
 
 
-def test_a_compiled_core_is_measured_beside_the_source(tmp_path):
+def test_compiled_wheel_adds_subjects(tmp_path):
     wheel = tmp_path / "pyraft.whl"
     with ZipFile(wheel, "w") as written:
         written.writestr("pyraft/core/log.so", "compiled")
     arguments = parse(["peers", "--groups", "load", "--compiled", str(wheel), "--home", str(tmp_path)])
-    groups = chosen(PLANS["peers"](), arguments)
+    groups = select_groups(PLANS["peers"](), arguments)
 
     (found,) = with_compiled(groups, arguments)
 
@@ -65,23 +65,23 @@ def test_a_compiled_core_is_measured_beside_the_source(tmp_path):
     assert all((Path(each.checkout) / "pyraft/core/log.so").exists() for each in found.subjects[-2:])
 
 
-@pytest.mark.parametrize("content", [None, b"no wheel"], ids=["not there", "no wheel"])
-def test_what_is_no_wheel_is_refused_by_name(tmp_path, content):
+@pytest.mark.parametrize("content", [None, b"no wheel"], ids=["missing", "invalid"])
+def test_missing_or_invalid_wheel_is_rejected(tmp_path, content):
     wheel = tmp_path / "pyraft.whl"
     if content is not None:
         wheel.write_bytes(content)
     arguments = parse(["peers", "--compiled", str(wheel), "--home", str(tmp_path)])
 
-    with pytest.raises(SystemExit, match=r"pyraft\.whl: (there is no such|this is no) wheel"):
+    with pytest.raises(SystemExit, match=r"pyraft\.whl: (wheel not found|invalid wheel)"):
         with_compiled(PLANS["peers"](), arguments)
 
 
-def test_the_servers_files_are_where_they_are_wherever_a_server_runs():
+def test_home_is_resolved_to_absolute_path():
     assert parse(["ours", "--home", "somewhere"]).home.is_absolute()
 
 
 @pytest.mark.parametrize("disk", ["tmpfs", "ext4"])
-def test_files_in_memory_are_not_passed_over_in_silence(disk):
+def test_header_warns_about_in_memory_file_system(disk):
     header = {
         **dict.fromkeys(("cores", "cpu", "load_average", "system", "python", "commit"), "x"),
         "versions": {},
@@ -89,4 +89,4 @@ def test_files_in_memory_are_not_passed_over_in_silence(disk):
         "disk": disk,
     }
 
-    assert ("nothing is ever flushed" in heading(header)) == (disk == "tmpfs")
+    assert ("fsync has no effect" in heading(header)) == (disk == "tmpfs")

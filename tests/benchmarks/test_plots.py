@@ -1,16 +1,16 @@
-"""What goes into the pictures, drawn on axes that only remember."""
+"""Tests for the data in each plot."""
 
 from benchmarks import plots, tables
 from benchmarks.plan import LOAD, Group, failover, scaling, sizes
 from benchmarks.results import Session
-from benchmarks.subjects import EVERY, OURS_TCP
+from benchmarks.subjects import PYRAFT_TCP, SUBJECTS_BY_NAME
 
-GO = EVERY["hashicorp-boltdb-tcp"]
-SUBJECTS = [OURS_TCP, GO]
+GO = SUBJECTS_BY_NAME["hashicorp-boltdb-tcp"]
+SUBJECTS = [PYRAFT_TCP, GO]
 
 
 class Axes:
-    """Remembers the lines and boxes."""
+    """A stand-in for matplotlib axes that records lines and boxes."""
 
     def __init__(self) -> None:
         self.lines: dict[str, tuple[list[float], list[float]]] = {}
@@ -26,54 +26,61 @@ class Axes:
         return list(self.lines), list(self.lines)
 
     def __getattr__(self, name):
-        return lambda *_, **__: None  # titles, scales and the like
+        return lambda *_, **__: None  # ignore titles, scales and other styling
 
 
-def drawn(picture, groups, sessions):
+def drawn(plot_name, groups, sessions):
     axes = Axes()
-    is_there = plots.PICTURES[picture](axes, groups, tables.values_of(groups, sessions))
-    return is_there, axes
+    has_data = plots.PLOTS[plot_name](axes, groups, tables.collect_values(groups, sessions))
+    return has_data, axes
 
 
-def session(which, subject, **figures):
-    return Session(which.name, subject.name, 0, which.digest(), figures)
+def session(test_group, subject, **metrics):
+    return Session(test_group.name, subject.name, 0, test_group.digest(), metrics)
 
 
 def load():
     return Group("load", SUBJECTS, 3, LOAD)
 
 
-def test_throughput_has_a_line_for_each_subject_and_one_for_our_tasks():
-    which = load()
+def test_throughput_plot_has_line_per_subject_and_for_asyncio_tasks():
+    test_group = load()
     found = [
-        session(which, OURS_TCP, **{"clients-16": {"per_second": 5.0}, "tasks-1024": {"per_second": 9.0}}),
-        session(which, GO, **{"clients-16": {"per_second": 4.0}, "clients-64": {"per_second": 8.0}}),
+        session(
+            test_group, PYRAFT_TCP, **{"clients-16": {"per_second": 5.0}, "tasks-1024": {"per_second": 9.0}}
+        ),
+        session(test_group, GO, **{"clients-16": {"per_second": 4.0}, "clients-64": {"per_second": 8.0}}),
     ]
 
-    is_there, axes = drawn("throughput-over-clients", [which], found)
+    has_data, axes = drawn("throughput-over-clients", [test_group], found)
 
-    assert is_there
+    assert has_data
     assert axes.lines == {
-        OURS_TCP.title: ([16.0], [5.0]),
-        f"{OURS_TCP.title}, asyncio tasks": ([1024.0], [9.0]),
+        PYRAFT_TCP.title: ([16.0], [5.0]),
+        f"{PYRAFT_TCP.title}, asyncio tasks": ([1024.0], [9.0]),
         GO.title: ([16.0, 64.0], [4.0, 8.0]),
     }
 
 
-def test_latency_stands_over_the_throughput_of_the_same_load():
-    which = load()
-    found = [session(which, GO, **{"clients-16": {"per_second": 4000.0, "p50_us": 2500.0}})]
+def test_latency_is_plotted_against_throughput_of_same_case():
+    test_group = load()
+    found = [session(test_group, GO, **{"clients-16": {"per_second": 4000.0, "p50_us": 2500.0}})]
 
-    _, axes = drawn("latency-over-load", [which], found)
+    _, axes = drawn("latency-over-load", [test_group], found)
 
     assert axes.lines == {GO.title: ([4000.0], [2.5])}
 
 
-def test_scaling_takes_the_best_of_each_number_of_servers():
+def test_scaling_plot_uses_peak_throughput_per_cluster_size():
     groups = scaling(SUBJECTS, (3, 5), 3)
     found = [
-        session(which, GO, one={"per_second": 1.0}, **{"clients-256": {"per_second": 100.0 / which.servers}})
-        for which in groups
+        session(
+            test_group,
+            GO,
+            one={"per_second": 1.0},
+            **{"clients-256": {"per_second": 100.0 / test_group.servers}},
+        )
+        for test_group in groups
     ]
 
     _, axes = drawn("scaling-with-servers", groups, found)
@@ -81,25 +88,25 @@ def test_scaling_takes_the_best_of_each_number_of_servers():
     assert axes.lines == {GO.title: ([3.0, 5.0], [100.0 / 3, 20.0])}
 
 
-def test_sizes_are_shown_in_bytes_per_second():
-    which = Group("sizes", SUBJECTS, 3, sizes())
-    found = [session(which, GO, **{"outstanding-1024b": {"per_second": 2000.0}})]
+def test_size_plot_shows_megabytes_per_second():
+    test_group = Group("sizes", SUBJECTS, 3, sizes())
+    found = [session(test_group, GO, **{"outstanding-1024b": {"per_second": 2000.0}})]
 
-    _, axes = drawn("scaling-with-size", [which], found)
+    _, axes = drawn("scaling-with-size", [test_group], found)
 
     assert axes.lines == {GO.title: ([1024.0], [2.048])}
 
 
-def test_failover_has_a_box_for_each_subject_that_was_killed():
-    which = failover(1)
-    found = [session(which, GO, **{"failover-0": {"seconds": 1.5}, "failover-1": {"seconds": 2.0}})]
+def test_failover_plot_has_box_per_measured_subject():
+    test_group = failover(1)
+    found = [session(test_group, GO, **{"failover-0": {"seconds": 1.5}, "failover-1": {"seconds": 2.0}})]
 
-    is_there, axes = drawn("failover", [which], found)
+    has_data, axes = drawn("failover", [test_group], found)
 
-    assert is_there
+    assert has_data
     assert axes.boxes == [[1.5, 2.0]]
 
 
-def test_there_is_no_picture_of_what_was_not_measured():
-    for picture in plots.PICTURES:
-        assert not drawn(picture, [load(), failover(1), *scaling(SUBJECTS, (3,), 3)], [])[0]
+def test_plots_without_data_are_skipped():
+    for plot_name in plots.PLOTS:
+        assert not drawn(plot_name, [load(), failover(1), *scaling(SUBJECTS, (3,), 3)], [])[0]

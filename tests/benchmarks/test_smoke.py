@@ -1,28 +1,28 @@
-"""One small session of each kind of subject that is there, on one server: nothing here has to be in time."""
+"""Run a short single-server session for each installed library. No assertion depends on timing."""
 
 import pytest
 
 from benchmarks import peers, sessions
 from benchmarks.plan import ONE, Group, outstanding, tasks
-from benchmarks.subjects import EVERY
+from benchmarks.subjects import SUBJECTS_BY_NAME
 
-WORKS = [ONE, tasks(4), outstanding(64)]
-SOON = {"heartbeat_timeout": 0.4, "election_timeout": 0.4, "leader_lease_timeout": 0.4}
+CASES = [ONE, tasks(4), outstanding(64)]
+FAST_TIMEOUTS = {"heartbeat_timeout": 0.4, "election_timeout": 0.4, "leader_lease_timeout": 0.4}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["pyraft-lmdb-tcp", "hashicorp-wal-tcp-tuned", "hashicorp-boltdb-grpc", "pysyncobj-journal-tcp"]
 )
-def test_a_session(name, tmp_path):
-    subject = EVERY[name]
-    if not peers.is_there(subject.library):
-        pytest.skip("the benchmarks have not built this peer: make bench-peers")
-    group = Group("smoke", [subject], 1, WORKS, servers=1, seconds=0.05, warm_up=0.02, config=SOON)
+def test_load_session_completes(name, tmp_path):
+    subject = SUBJECTS_BY_NAME[name]
+    if not peers.is_available(subject.library):
+        pytest.skip("this peer is not built; run make bench-peers")
+    group = Group("smoke", [subject], 1, CASES, servers=1, seconds=0.05, warm_up=0.02, config=FAST_TIMEOUTS)
 
-    figures = sessions.load(group, subject, 0, tmp_path)
+    metrics = sessions.load(group, subject, 0, tmp_path)
 
-    expected = {work.name for work in WORKS if subject.library in work.libraries}
-    assert figures.keys() == expected
-    assert all("failed" not in each for each in figures.values())
-    assert figures["one"]["p50_us"] <= figures["one"]["p999_us"]
+    expected = {case.name for case in CASES if subject.library in case.libraries}
+    assert metrics.keys() == expected
+    assert all("failed" not in each for each in metrics.values())
+    assert metrics["one"]["p50_us"] <= metrics["one"]["p999_us"]

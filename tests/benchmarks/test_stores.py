@@ -1,25 +1,25 @@
-"""The table of stores: every work has its line, and each figure stands under its own store."""
+"""Tests for the comparison with etcd."""
 
-from benchmarks.stores import WORKS, pyraft_commands, table
+from benchmarks.stores import CASES, pyraft_commands, table
 
 
-def figures(factor):
+def metrics(factor):
     return {
-        work.title: {"p50_us": 800 * factor, "p99_us": 20_000, "per_second": 10, "cpu_us": 5}
-        for work in WORKS
+        case.title: {"p50_us": 800 * factor, "p99_us": 20_000, "per_second": 10, "cpu_us": 5}
+        for case in CASES
     }
 
 
-def test_each_store_has_its_own_columns_and_the_median_of_its_rounds():
-    found = {"pyraft": [figures(1), figures(2), figures(9)], "etcd": [figures(3)]}
+def test_table_shows_median_per_store():
+    found = {"pyraft": [metrics(1), metrics(2), metrics(9)], "etcd": [metrics(3)]}
 
     lines = table(found).splitlines()
 
-    assert len(lines) == 2 + len(WORKS)
+    assert len(lines) == 2 + len(CASES)
     assert lines[2].startswith("| PUT, one client | 1.60 / 20 ms | 2.40 / 20 ms | 10 | 10 |")
 
 
-def test_servers_are_started_as_the_manual_says(tmp_path):
+def test_pyraft_servers_use_documented_flags(tmp_path):
     commands = pyraft_commands(tmp_path, ["h:1", "h:2"], ["h:3", "h:4"])
 
     assert commands[1][2:] == [

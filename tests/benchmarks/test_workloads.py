@@ -1,4 +1,4 @@
-"""The loads, on a library that answers at once."""
+"""Tests for the workloads and the resource counters."""
 
 import asyncio
 import os
@@ -13,7 +13,7 @@ from benchmarks.workloads import UnsupportedError
 
 
 class Echo:
-    """Answers every command at once, and remembers it."""
+    """A fake library that records each command and completes it immediately."""
 
     def __init__(self, fails_after: int = 10**9) -> None:
         self.commands: list[bytes] = []
@@ -44,19 +44,19 @@ SHORT = {"size": 32, "seconds": 0.02, "warm_up": 0.01}
     ],
     ids=str,
 )
-def test_every_command_is_accounted_for_and_distinct(work):
+def test_commands_are_counted_and_unique(work):
     library = Echo()
     arguments = {**SHORT, **work}
 
-    figures = workloads.WORKLOADS[arguments.pop("workload")](library, **arguments)
+    metrics = workloads.WORKLOADS[arguments.pop("workload")](library, **arguments)
 
-    assert figures["submitted"] == len(library.commands) > 0
+    assert metrics["submitted"] == len(library.commands) > 0
     assert len(set(library.commands)) == len(library.commands)
     assert {len(command) for command in library.commands} == {32}
-    assert figures["per_second"] > 0
+    assert metrics["per_second"] > 0
 
 
-def test_a_fill_is_exact():
+def test_fill_submits_exact_count():
     library = Echo()
 
     assert workloads.fill(library, size=16, count=1000, window=64)["submitted"] == 1000
@@ -64,27 +64,27 @@ def test_a_fill_is_exact():
 
 
 @pytest.mark.parametrize("workload", ["clients", "tasks"])
-def test_a_client_that_fails_fails_the_load(workload):
+def test_client_failure_fails_workload(workload):
     with pytest.raises(RuntimeError, match="no leader"):
         workloads.WORKLOADS[workload](Echo(fails_after=5), **SHORT, clients=2)
 
 
-def test_an_operation_that_a_library_lacks():
+def test_unsupported_operation_raises():
     with pytest.raises(UnsupportedError, match="read_index"):
         workloads.clients(Echo(), **SHORT, clients=1, operation="read_index")
 
 
-def test_percentiles_are_values_that_occurred():
-    figures = workloads.percentiles([number / 1e6 for number in range(1000, 0, -1)])
+def test_percentiles_are_observed_values():
+    metrics = workloads.percentiles([number / 1e6 for number in range(1000, 0, -1)])
 
-    assert figures == {
+    assert metrics == {
         "p50_us": pytest.approx(500),
         "p99_us": pytest.approx(990),
         "p999_us": pytest.approx(999),
     }
 
 
-def test_what_can_be_awaited_is_awaited_itself():
+def test_only_non_awaitable_futures_are_wrapped():
     class Own:
         def __await__(self):
             return iter(())
@@ -98,7 +98,7 @@ def test_what_can_be_awaited_is_awaited_itself():
     assert asyncio.run(wraps()) == 1
 
 
-def test_costs_are_per_command_and_apart_for_leader_and_followers():
+def test_costs_are_reported_separately_for_leader_and_followers():
     before = {id: {"cpu_seconds": 1.0, "rss_anon_bytes": 0} for id in ("a", "b", "c")}
     after = {
         "a": {"cpu_seconds": 3.0, "rss_anon_bytes": 2**20},
@@ -116,16 +116,16 @@ def test_costs_are_per_command_and_apart_for_leader_and_followers():
     }
 
 
-def test_what_all_servers_share_is_counted_where_the_kernel_tells_it():
+def test_shared_costs_skip_unavailable_counters():
     before = {"network": 100.0, "written": None}
     after = {"network": 2_100.0, "written": None}
 
     assert shared_costs(before, after, 1000) == {"network_bytes_per_command": 2.0}
 
 
-def test_bytes_on_their_way_to_the_disk_are_counted_as_they_are(tmp_path):
+def test_disk_bytes_counts_synced_writes(tmp_path):
     if disk_bytes(tmp_path) is None:
-        pytest.skip("the directory for temporary files is on no disk whose writes the kernel tells")
+        pytest.skip("the kernel reports no write counter for the temporary directory")
     before = disk_bytes(tmp_path)
     with open(tmp_path / "file", "wb") as file:
         file.write(os.urandom(1_000_000))

@@ -9,8 +9,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// obey does what an order says; the names are those of the methods of Orders in server.py.
-func (n *node) obey(next order) (any, error) {
+// handle executes one request. The request names match the methods of RequestHandler in server.py.
+func (n *node) handle(next request) (any, error) {
 	switch next.Do {
 	case "who_leads":
 		if _, id := n.raft.LeaderWithID(); id != "" {
@@ -56,14 +56,14 @@ func seconds(number float64) time.Duration {
 	return time.Duration(number * float64(time.Second))
 }
 
-// applied waits until everything up to index has been applied here, and says what the state is.
+// applied waits until this server has applied index, and returns its count and checksum.
 func (n *node) applied(index uint64, limit time.Duration) (any, error) {
 	for end := time.Now().Add(limit); n.raft.AppliedIndex() < index; time.Sleep(2 * time.Millisecond) {
 		if time.Now().After(end) {
-			return nil, fmt.Errorf("applied %d of %d in time", n.raft.AppliedIndex(), index)
+			return nil, fmt.Errorf("timed out after applying %d of %d entries", n.raft.AppliedIndex(), index)
 		}
 	}
-	// AppliedIndex runs ahead of the FSM by what is queued for it: the state is final once it rests.
+	// AppliedIndex includes entries still queued for the FSM, so wait until the state stops changing.
 	count, digest := n.fsm.state()
 	for rest := 0; rest < 5; time.Sleep(2 * time.Millisecond) {
 		now, other := n.fsm.state()
@@ -76,8 +76,8 @@ func (n *node) applied(index uint64, limit time.Duration) (any, error) {
 	return map[string]any{"count": count, "digest": digest}, nil
 }
 
-// writeWhenLeading tries to write until a write is acknowledged here (true), or another server
-// than the dead one leads (false).
+// writeWhenLeading returns true once this server commits a write, or false once a third
+// server, not the dead one, is the leader.
 func (n *node) writeWhenLeading(dead string, limit time.Duration) (any, error) {
 	for end := time.Now().Add(limit); time.Now().Before(end); time.Sleep(2 * time.Millisecond) {
 		if n.raft.State() == raft.Leader {
@@ -91,5 +91,5 @@ func (n *node) writeWhenLeading(dead string, limit time.Duration) (any, error) {
 			return false, nil
 		}
 	}
-	return nil, errors.New("nobody leads in time")
+	return nil, errors.New("timed out waiting for a new leader")
 }
