@@ -1,10 +1,10 @@
 #!/bin/sh
-# Generate the Python code of the .proto files; with --check, fail if what is committed differs.
+# Generate Python code from the .proto files. With --check, fail if the committed code differs.
 #
 #   PYTHON=.venv/bin/python protos/generate.sh [--check]
 #
-# The generator is pinned: newer generated code does not import under older protobuf runtimes,
-# so an update of it raises the oldest protobuf that our users may have.
+# The generator is pinned because newer generated code does not import under older protobuf
+# runtimes. Upgrading it raises the minimum protobuf version for users.
 set -eu
 
 python=${PYTHON:-python3}
@@ -17,7 +17,7 @@ if [ "$found" != "$wanted" ]; then
     exit 2
 fi
 
-# protoc names a generated module after the path of its .proto, so that it imports as it stands.
+# protoc derives the module name from the .proto path, so the output needs no import rewriting.
 generate() {
     "$python" -m grpc_tools.protoc -I protos --python_out="$1" --pyi_out="$1" protos/pyraft/transport/*.proto
 }
@@ -37,5 +37,5 @@ for proto in protos/pyraft/transport/*.proto; do
     diff -u "$generated" "$fresh/$generated" || status=1
     diff -u "${generated}i" "$fresh/${generated}i" || status=1
 done
-[ $status = 0 ] || echo "generate.sh: generated code is not what the .proto says: run protos/generate.sh" >&2
+[ $status = 0 ] || echo "generate.sh: the generated code is out of date; run protos/generate.sh" >&2
 exit $status

@@ -70,7 +70,7 @@ def test_what_users_hand_in_is_taken_as_the_source_takes_it():
 
     assert "    data: Any\n" in read
     assert read.count("\n") == source.count("\n")  # or tracebacks would name other lines
-    with pytest.raises(ValueError, match="should have this once"):
+    with pytest.raises(ValueError, match="expected exactly one occurrence"):
         widened(source.replace("    data: bytes\n", ""))
 
 

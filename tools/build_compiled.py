@@ -1,9 +1,9 @@
-"""Build the wheel whose core is compiled, for this platform and this version of Python.
+"""Build a wheel with a compiled core, for this platform and Python version.
 
-    python tools/build_compiled.py [FOLDER]     (dist/)
+    python tools/build_compiled.py [DIRECTORY]     (default: dist/)
 
-mypyc compiles the modules of compiled.txt as they stand; the wheel has their source, too.  That both do the same is for
-tools/compare_compiled.py to say, which runs the wheel.
+mypyc compiles the modules listed in compiled.txt, and the wheel also contains their source. Use
+tools/compare_compiled.py to verify that both behave identically.
 """
 
 from __future__ import annotations
@@ -26,39 +26,41 @@ from mypyc.build import mypycify
 from setuptools import setup
 
 sys.path.insert(0, {tools!r})
-from given_types import NEVER_CHANGE, as_given
+from given_types import IMMUTABLE_CLASSES, widened_annotations
 from stale_types import frozen_classes, stale_types
 
-with as_given(Path()):
+with widened_annotations(Path()):
     extensions = mypycify(
         ["--no-warn-return-any", *{modules!r}], opt_level="1", debug_level="0", multi_file=True, group_name="pyraft"
     )
 with open("build/ops.txt") as operations:
-    found = list(stale_types(operations, frozen_classes(Path("pyraft").rglob("*.py")) | NEVER_CHANGE))
+    found = list(stale_types(operations, frozen_classes(Path("pyraft").rglob("*.py")) | IMMUTABLE_CLASSES))
 if found:
-    sys.exit("\\n".join(["compiled, this would raise TypeErrors:", *found]))
+    sys.exit("\\n".join(["these reads could raise TypeError when compiled:", *found]))
 setup(ext_modules=extensions)
 """
 
 
 def modules() -> list[str]:
-    """The files that are compiled, from the project's folder."""
+    """Return the paths of the modules to compile, relative to the project root."""
     lines = (PROJECT / "tools" / "compiled.txt").read_text().splitlines()
     patterns = [line for line in lines if line and not line.startswith("#")]
-    return [path.relative_to(PROJECT).as_posix() for one in patterns for path in sorted(PROJECT.glob(one))]
+    return [
+        path.relative_to(PROJECT).as_posix() for pattern in patterns for path in sorted(PROJECT.glob(pattern))
+    ]
 
 
 def has_compiler() -> bool:
-    """Whether there is the one that this Python builds its extensions with."""
+    """Return whether the C compiler that this Python uses for extensions is installed."""
     compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
     return shutil.which(compiler.split()[0]) is not None
 
 
 def main(folder: Path) -> int:
-    """Build it in a copy, so that nothing compiled gets between the source and its tests."""
+    """Build the wheel in a copy of the project, so that compiled modules never shadow the source in tests."""
     if not has_compiler():
         print(
-            "there is no C compiler here: install one, or let make wheel build the package without",
+            "no C compiler found: install one, or build the pure Python package with make wheel",
             file=sys.stderr,
         )
         return 1
@@ -68,7 +70,7 @@ def main(folder: Path) -> int:
         for name in ("setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
             shutil.copy(PROJECT / name, copy)
         (copy / "setup.py").write_text(SETUP.format(tools=str(PROJECT / "tools"), modules=modules()))
-        # Without a build's environment of its own: mypyc is in the dev extra.
+        # No build isolation is needed, because the dev extra provides mypyc.
         command = [
             sys.executable,
             "-W",

@@ -1,7 +1,7 @@
-"""Build the compiled core, run the fast tests on it, and compare it with its source.
+"""Build the compiled core, run the fast tests against it, and compare it with the source.
 
-python tools/check_compiled.py [WHEEL]          without one it is built, in minutes
-python tools/check_compiled.py --all [WHEEL]    every test of the project instead
+python tools/check_compiled.py [WHEEL]          build the wheel first if none is given (takes minutes)
+python tools/check_compiled.py --all [WHEEL]    run the full test suite instead
 """
 
 from __future__ import annotations
@@ -24,27 +24,27 @@ TOOLS = PROJECT / "tools"
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("wheel", type=Path, nargs="?", help="what build_compiled.py made")
-    parser.add_argument("--all", action="store_true", help="run every test of the project, and nothing else")
-    given = parser.parse_args()
+    parser.add_argument("wheel", type=Path, nargs="?", help="a wheel built by build_compiled.py")
+    parser.add_argument("--all", action="store_true", help="run the full test suite and skip the comparison")
+    args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="pyraft-check-") as folder:
-        wheel = given.wheel
+        wheel = args.wheel
         if wheel is None:
             if build(Path(folder)) != 0:
                 return 1
             (wheel,) = Path(folder).glob("*.whl")
         with unpacked(wheel) as tree:
-            if given.all:
-                shutil.copytree(PROJECT, tree, dirs_exist_ok=True, ignore=made_or_compiled)
+            if args.all:
+                shutil.copytree(PROJECT, tree, dirs_exist_ok=True, ignore=ignored_names)
                 return test(tree, "-rs")
-            # The tests find pyraft beside them, so they go where the compiled one is.
+            # The tests import the pyraft package next to them, so copy them into the unpacked wheel.
             shutil.copytree(PROJECT / "tests", tree / "tests", dirs_exist_ok=True)
             shutil.copy(PROJECT / "setup.cfg", tree)
             return test(tree, "-m", "not slow", *TESTS) or compare(tree)
 
 
-def made_or_compiled(folder: str, names: list[str]) -> list[str]:
-    """What a copy of the project leaves out; pyraft itself is in the wheel."""
+def ignored_names(folder: str, names: list[str]) -> list[str]:
+    """Return the names to skip when copying the project. The wheel provides the pyraft package."""
     if Path(folder) != PROJECT:
         return [name for name in names if name == "__pycache__"]
     return [name for name in names if name in ("pyraft", "build", "dist") or name.startswith(".venv")]
@@ -70,11 +70,11 @@ def test(tree: Path, *arguments: str) -> int:
 
 
 def compare(tree: Path) -> int:
-    """Other seeds than those of make simulate and make simulate-some, on two processors."""
+    """Compare codecs and simulator runs on two cores, with seeds that the simulate targets do not use."""
     inputs = [sys.executable, TOOLS / "compare_codecs.py", tree, "--inputs", "3000"]
     seeds = [sys.executable, TOOLS / "compare_compiled.py", tree, "--seconds", "1", "--seeds"]
-    at_once = [subprocess.Popen(command) for command in ([*seeds, "2000:2025"], [*seeds, "2025:2050"])]
-    return max(subprocess.run(inputs).returncode, *(each.wait() for each in at_once))
+    workers = [subprocess.Popen(command) for command in ([*seeds, "2000:2025"], [*seeds, "2025:2050"])]
+    return max(subprocess.run(inputs).returncode, *(each.wait() for each in workers))
 
 
 if __name__ == "__main__":

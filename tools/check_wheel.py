@@ -1,7 +1,9 @@
-"""Build the package, install it where this folder is out of sight, and use it there.
+"""Build the package, install it into a clean environment, and use it there.
 
-Tests run against the working tree and would not notice a module, a type stub or a
-dependency that the package lacks.   python tools/check_wheel.py
+The tests run against the working tree, so they cannot detect a module, type stub or dependency that is
+missing from the package.
+
+Run: python tools/check_wheel.py
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ PROJECT = Path(__file__).resolve().parent.parent
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="pyraft-wheel-") as folder:
         scratch = Path(folder)
-        # The wheel is made from the source distribution, so that is complete as well.
-        # Without isolation: what builds need is in the dev extra.
+        # The wheel is built from the source distribution, which verifies that too. No build isolation is
+        # needed, because the dev extra provides the build dependencies.
         step("build")
         run([sys.executable, "-m", "build", "--no-isolation", "--outdir", scratch, PROJECT], quiet=True)
         (wheel,) = scratch.glob("*.whl")
@@ -31,15 +33,15 @@ def main() -> None:
         run([sys.executable, "-m", "venv", "--without-pip", scratch / "clean"])
         python = scratch / "clean" / "bin" / "python"
         pip = [sys.executable, "-m", "pip", "--python", python, "--disable-pip-version-check"]
-        run([*pip, "install", "-q", "--no-compile", wheel])  # most of it is never imported
+        run([*pip, "install", "-q", "--no-compile", wheel])  # most modules are never imported here
 
-        step("use it from another folder")
+        step("run the smoke test outside the project")
         elsewhere = scratch / "elsewhere"
         elsewhere.mkdir()
         program = Path(shutil.copy(PROJECT / "tools" / "smoke.py", elsewhere))
         run([python, "-I", program], cwd=elsewhere)
 
-        step("type-check a user's program against it")
+        step("type-check the smoke test against the installed package")
         options = ["--strict", "--cache-dir", os.devnull, "--python-executable", python]
         run([sys.executable, "-m", "mypy", *options, program.name], cwd=elsewhere)
 
@@ -52,10 +54,10 @@ def check_contents(wheel: Path) -> None:
         for path in (PROJECT / "pyraft").rglob(pattern)
     }
     if packed != wanted:
-        sys.exit(f"missing from the wheel: {sorted(wanted - packed)}; too much: {sorted(packed - wanted)}")
+        sys.exit(f"missing from the wheel: {sorted(wanted - packed)}; unexpected: {sorted(packed - wanted)}")
     others = {name.split("/")[0] for name in zipfile.ZipFile(wheel).namelist()} - {"pyraft"}
     if not all(name.endswith(".dist-info") for name in others):
-        sys.exit(f"the wheel would install more than pyraft: {sorted(others)}")
+        sys.exit(f"the wheel contains unexpected top-level entries: {sorted(others)}")
 
 
 def step(what: str) -> None:
@@ -63,7 +65,7 @@ def step(what: str) -> None:
 
 
 def run(command: list[str | Path], *, cwd: Path | None = None, quiet: bool = False) -> None:
-    # Nothing of this environment may help: no PYTHONPATH to the working tree.
+    # Drop PYTHONPATH and similar variables, which could expose the working tree.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
     done = subprocess.run(
         [str(word) for word in command],

@@ -1,10 +1,10 @@
-"""Do the compiled decoders make the same of bytes as their source?  Both are fed by tests/transport/fuzz.py.
+"""Check that the compiled decoders and their source produce the same results.
 
     python tools/compare_codecs.py WHEEL [--inputs 20000] [--first 0]
 
-The simulator runs no transport, so its seeds do not say.  Inputs are Go's recorded messages and ours, damaged ones and
-noise.  What must be equal: the message, its types, and the bytes that it becomes again; or the error, its text and its
-causes.
+The simulator does not use a transport, so it cannot check the codecs. The inputs come from
+tests/transport/fuzz.py: messages from Go and from pyraft, corrupted messages, and random bytes. Both sides
+must produce the same message, field types and re-encoded bytes, or else the same error message and causes.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from typing import Any
 
 PROJECT = Path(__file__).resolve().parent.parent
 SEED = 9
-PIECES = {"requests": 65536, "requests, bytewise": 1, "requests, in pieces": 7}
-"""Decoders of whole connections, by how many bytes come at once."""
+CHUNK_SIZES = {"requests": 65536, "requests, bytewise": 1, "requests, in pieces": 7}
+"""The decoders that read a whole connection, and the number of bytes that each read returns."""
 
 
 def serve(first: int, inputs: int) -> None:
-    """Say of each input what becomes of it, one a line."""
-    sys.path.append(str(PROJECT))  # for the tests; pyraft is found before
+    """Decode each input and print one line with the outcome."""
+    # Appended for the tests package, so that the wheel's pyraft takes precedence.
+    sys.path.append(str(PROJECT))
     from pyraft.core.runtime.compiled import is_compiled
     from tests.transport import fuzz
 
@@ -34,15 +35,15 @@ def serve(first: int, inputs: int) -> None:
     for name, target in fuzz.targets().items():
         for number in range(first, first + inputs):
             decoder, data = target.make(SEED, number)
-            if decoder in PIECES:
-                outcome = connection(fuzz._reader(data, PIECES[decoder]))
+            if decoder in CHUNK_SIZES:
+                outcome = connection(fuzz._reader(data, CHUNK_SIZES[decoder]))
             else:
-                outcome = outcome_of(partial(target.decoders[decoder], data))
+                outcome = describe_outcome(partial(target.decoders[decoder], data))
             print(f"{name} input {number}, {decoder}: {outcome!r}")
 
 
 def connection(reader: Any) -> list[str]:
-    """What the requests on one connection are, and how it ends."""
+    """Return the outcome of each request on a connection, followed by how the connection ended."""
     from pyraft.transport._parts.msgpack_wire import INSTALL_SNAPSHOT, encode_request, read_request
 
     found: list[str] = []
@@ -51,17 +52,17 @@ def connection(reader: Any) -> list[str]:
         while reader.begin():
             call, fields = read_request(reader)
             decode = partial(call.decode_request, fields)
-            found.append(outcome_of(decode))
-            found.append(outcome_of(lambda decode=decode: encode_request(decode())))
+            found.append(describe_outcome(decode))
+            found.append(describe_outcome(lambda decode=decode: encode_request(decode())))
             if call is INSTALL_SNAPSHOT:
-                return "a snapshot"
-        return "the end"
+                return "snapshot data follows"
+        return "end of stream"
 
-    return [*found, outcome_of(read)]
+    return [*found, describe_outcome(read)]
 
 
-def outcome_of(decode: Callable[[], object]) -> str:
-    """The text of what ``decode`` returns, or of its error and whatever caused that."""
+def describe_outcome(decode: Callable[[], object]) -> str:
+    """Return a description of the result of ``decode``, or of its exception and the chain of causes."""
     try:
         message: Any = decode()
     except Exception as error:
@@ -78,28 +79,33 @@ def outcome_of(decode: Callable[[], object]) -> str:
 
 
 def main() -> int:
-    from compare_compiled import environment, unpacked  # not where it serves: that is started with -P
+    # Imported here because the worker runs with -P and cannot import sibling modules.
+    from compare_compiled import environment, unpacked
 
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("wheel", type=Path, help="what build_compiled.py made, or a folder with its files")
-    parser.add_argument("--inputs", type=int, default=20_000, help="for each of the two formats (20000)")
-    parser.add_argument("--first", type=int, default=0, help="number of the first input (0)")
-    given = parser.parse_args()
-    command = [sys.executable, "-P", __file__, "--run", str(given.first), str(given.inputs)]
+    parser.add_argument(
+        "wheel", type=Path, help="a wheel built by build_compiled.py, or its unpacked directory"
+    )
+    parser.add_argument(
+        "--inputs", type=int, default=20_000, help="number of inputs per wire format (default: 20000)"
+    )
+    parser.add_argument("--first", type=int, default=0, help="number of the first input (default: 0)")
+    args = parser.parse_args()
+    command = [sys.executable, "-P", __file__, "--run", str(args.first), str(args.inputs)]
     outcomes = []
-    with unpacked(given.wheel) as tree:
+    with unpacked(args.wheel) as tree:
         for name in ("source", "compiled"):
             done = subprocess.run(
                 command, env=environment(name, tree), cwd=tree, stdout=subprocess.PIPE, text=True, check=True
             )
-            runs, *lines = done.stdout.splitlines()
-            if runs != name:
-                raise SystemExit(f"asked for the core {name!r}, and {runs!r} runs")
+            loaded, *lines = done.stdout.splitlines()
+            if loaded != name:
+                raise SystemExit(f"expected the {name!r} core, but the worker loaded {loaded!r}")
             outcomes.append(lines)
     different = [pair for pair in zip(*outcomes, strict=True) if pair[0] != pair[1]]
     for source, compiled in islice(different, 5):
         print(f"source:   {source:.1000}\ncompiled: {compiled:.1000}")
-    print(f"{len(outcomes[0]) - len(different)} inputs have equal outcomes, {len(different)} have not")
+    print(f"{len(outcomes[0]) - len(different)} inputs have equal outcomes, {len(different)} differ")
     return 1 if different else 0
 
 

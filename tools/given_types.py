@@ -1,8 +1,8 @@
-"""Lets compiled code take whatever the source takes of ``Log``, which users make, subclass and hand in.
+"""Widen the annotations of ``Log`` while mypyc compiles it, because users create and subclass ``Log``.
 
-For mypyc an annotation is a promise: it refuses a bytearray where bytes are said, and a mere number where an enum's
-member is.  Type checkers should say so; a running server should not.  So these annotations are wider while mypyc reads
-them, and each line stays where it is, for tracebacks.
+mypyc enforces annotations at run time: it rejects a bytearray for ``bytes`` and a plain int for an enum. A
+type checker should report such values, but a compiled server must accept whatever the source accepts. The
+replacements preserve line numbers, so tracebacks stay correct.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 LOG = Path("pyraft/log.py")
-NEVER_CHANGE = {"Log"}
-"""Classes whose attributes stay what they are, and are no frozen dataclasses."""
+IMMUTABLE_CLASSES = {"Log"}
+"""Classes that are not frozen dataclasses but whose attributes never change."""
 
 CHANGES = {
-    # Only type checkers import this, so that nobody needs it to run.
+    # Import mypy_extensions only for type checking, so that it is not a runtime dependency.
     "from .errors import CorruptStoreError\n\n": (
         "from .errors import CorruptStoreError\nif TYPE_CHECKING: from mypy_extensions import mypyc_attr\n"
     ),
@@ -43,17 +43,17 @@ CHANGES = {
 
 
 def widened(source: str) -> str:
-    """``source`` of log.py, as mypyc should read it."""
-    for declared, taken in CHANGES.items():
+    """Return the source of log.py with the widened annotations."""
+    for declared, replacement in CHANGES.items():
         if source.count(declared) != 1:
-            raise ValueError(f"{LOG} should have this once: {declared}")
-        source = source.replace(declared, taken)
+            raise ValueError(f"expected exactly one occurrence in {LOG} of: {declared}")
+        source = source.replace(declared, replacement)
     return source
 
 
 @contextmanager
-def as_given(project: Path) -> Iterator[None]:
-    """Inside, the copy of log.py below ``project`` is the wider one."""
+def widened_annotations(project: Path) -> Iterator[None]:
+    """Replace log.py under ``project`` with the widened version during the block."""
     source = (project / LOG).read_text(encoding="utf-8")
     (project / LOG).write_text(widened(source), encoding="utf-8")
     try:

@@ -1,8 +1,11 @@
-"""Make the virtual environment that the Makefile works with.   tools/make_env.py <folder> [demo]
+"""Create the virtual environment that the Makefile uses.
 
-With ``demo`` it gets what pyraft and its servers need, and nothing else; without, also all that tests and checks
-need.  Any number may run at once, in one folder: one of them works, the others wait for it.  One
-that was interrupted leaves no stamp, so that the next begins again.  Standard library only.
+    tools/make_env.py <directory> [demo]
+
+With ``demo``, only the runtime dependencies of pyraft and its server are installed. Otherwise the development
+dependencies are installed too. Concurrent runs on the same directory are serialized with a file lock. An
+interrupted run leaves no stamp file, so the next run repeats the work. This script uses only the standard
+library.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from configparser import ConfigParser
 from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parent.parent
-MADE_FROM = [PROJECT / "setup.cfg", PROJECT / "pyproject.toml", *Path(__file__).parent.glob("make_env.*")]
+INPUTS = [PROJECT / "setup.cfg", PROJECT / "pyproject.toml", *Path(__file__).parent.glob("make_env.*")]
 STAMPS = {"demo": ".runs", "everything": ".installed"}
 
 
@@ -24,59 +27,59 @@ def main(venv: Path, stage: str = "everything") -> None:
     with (venv / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         stamp = venv / STAMPS[stage]
-        if stamp.exists() and all(stamp.stat().st_mtime >= path.stat().st_mtime for path in MADE_FROM):
-            return  # another one made it while we waited
+        if stamp.exists() and all(stamp.stat().st_mtime >= path.stat().st_mtime for path in INPUTS):
+            return  # another run finished the work while this one waited for the lock
 
         python = venv / "bin" / "python"
-        if not runs(python):
+        if not is_usable(python):
             version = ".".join(map(str, sys.version_info[:3]))
-            say(f"making {venv} with Python {version} ({sys.executable})")
+            log(f"creating {venv} with Python {version} ({sys.executable})")
             empty(venv)
             subprocess.run([sys.executable, "-m", "venv", str(venv)], check=True)
         if stage == "demo":
-            say("installing what pyraft needs")
+            log("installing the runtime dependencies")
             install(python, dependencies())
         else:
-            say("installing pyraft and what tests and checks need: once, about a minute")
+            log("installing pyraft and the development dependencies (about a minute, first run only)")
             install(python, ["-e", f"{PROJECT}[dev]"])
-            (venv / STAMPS["demo"]).touch()  # that is among it
+            (venv / STAMPS["demo"]).touch()  # the dev extra includes the demo's dependencies
         stamp.touch()
 
 
 def dependencies() -> list[str]:
-    """What setup.cfg says that pyraft needs, with its servers for clients."""
+    """Return the requirements of pyraft and its server extra, from setup.cfg."""
     settings = ConfigParser()
     settings.read(PROJECT / "setup.cfg", encoding="utf-8")
     needed = settings["options"]["install_requires"], settings["options.extras_require"]["server"]
     return "\n".join(needed).split()
 
 
-def install(python: Path, what: list[str]) -> None:
-    """Have pip install it; name each package as pip comes to it, and show all that pip said if it fails."""
+def install(python: Path, requirements: list[str]) -> None:
+    """Run ``pip install`` with brief progress messages, and show pip's full output if it fails."""
     options = ["--disable-pip-version-check", "--progress-bar=off"]
-    command = [str(python), "-u", "-m", "pip", "install", *options, *what]
+    command = [str(python), "-u", "-m", "pip", "install", *options, *requirements]
     pip = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    said = []
+    output = []
     assert pip.stdout is not None
     for line in pip.stdout:
-        said.append(line)
+        output.append(line)
         if line.startswith("Collecting "):
-            say(f"  fetching {line.split()[1]}")
+            log(f"  fetching {line.split()[1]}")
         elif line.startswith("Installing collected packages:"):
-            say(f"  unpacking {line.count(',') + 1} packages")
+            log(f"  unpacking {line.count(',') + 1} packages")
     if pip.wait():
-        sys.exit(f"{''.join(said)}\n{' '.join(command)} failed; its messages are above")
+        sys.exit(f"{''.join(output)}\n{' '.join(command)} failed; see its output above")
 
 
-def say(what: str) -> None:
-    print(f"setup: {what}", flush=True)
+def log(message: str) -> None:
+    print(f"setup: {message}", flush=True)
 
 
-def runs(python: Path) -> bool:
-    """Whether the environment is whole; not after an interruption, or without its interpreter."""
-    ask = "import sys, pip; sys.exit(sys.prefix == sys.base_prefix)"
+def is_usable(python: Path) -> bool:
+    """Return whether the environment works. An interrupted run or a removed interpreter leaves it broken."""
+    probe = "import sys, pip; sys.exit(sys.prefix == sys.base_prefix)"
     try:
-        return subprocess.run([str(python), "-c", ask], capture_output=True).returncode == 0
+        return subprocess.run([str(python), "-c", probe], capture_output=True).returncode == 0
     except OSError:
         return False
 
@@ -95,4 +98,4 @@ if __name__ == "__main__":
     try:
         main(Path(sys.argv[1]), *sys.argv[2:])
     except subprocess.CalledProcessError as failure:
-        sys.exit(f"{' '.join(failure.cmd)} failed; its messages are above")
+        sys.exit(f"{' '.join(failure.cmd)} failed; see its output above")

@@ -1,7 +1,7 @@
-"""A user's program against the installed package: two small clusters through the public API.
+"""A smoke test that runs two small clusters through the installed package's public API.
 
-tools/check_wheel.py copies it to another folder, type-checks it there and runs it in an
-environment that has the built package and nothing else.
+tools/check_wheel.py copies this file out of the project, type-checks it, and runs it in an environment that
+contains only the built package and its dependencies.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ def check_package() -> None:
     assert importlib.metadata.version("pyraft-consensus") == pyraft.__version__
     assert (home / "py.typed").is_file()
     for generated in home.rglob("*_pb2.py"):
-        assert generated.with_suffix(".pyi").is_file(), f"{generated.name} lacks its types"
+        assert generated.with_suffix(".pyi").is_file(), f"{generated.name} has no type stub"
     heavy = {"grpc", "lmdb", "msgpack", "google.protobuf"} & sys.modules.keys()
-    assert not heavy, f"importing pyraft alone imported {heavy}"
+    assert not heavy, f"importing pyraft also imported {heavy}"
 
 
 def apply_on_leader(servers: Sequence[Raft], command: bytes, timeout: float = 20.0) -> tuple[Raft, int, int]:
-    """Apply ``command`` on whoever leads; the leader, what the FSM returned, and the index."""
+    """Apply ``command`` on the current leader, and return the leader, the FSM's result and the log index."""
     deadline = time.monotonic() + timeout
     while True:
         for raft in servers:
@@ -59,13 +59,13 @@ def apply_on_leader(servers: Sequence[Raft], command: bytes, timeout: float = 20
                 future = raft.apply(command, timeout=1)
                 return raft, future.result(timeout=5), future.index
             except NotAppliedError:
-                assert time.monotonic() < deadline, "nobody led in time"
+                assert time.monotonic() < deadline, "timed out waiting for a leader"
         time.sleep(0.02)
 
 
 def check_three_servers_in_memory() -> None:
     network = InmemNetwork()
-    members = {name: f"inmem-{name}" for name in ("ann", "bob", "cyd")}
+    members = {name: f"inmem-{name}" for name in ("n1", "n2", "n3")}
     counters = [Counter() for _ in members]
     servers = []
     for (name, address), counter in zip(members.items(), counters, strict=True):
@@ -87,7 +87,7 @@ def check_three_servers_in_memory() -> None:
         leader.shutdown().result(timeout=10)
         others = [raft for raft in servers if raft is not leader]
         _, value, _ = apply_on_leader(others, b"2")
-        assert value == 7, "what was acknowledged did not survive the leader"
+        assert value == 7, "an acknowledged write was lost when the leader stopped"
     finally:
         for raft in servers:
             raft.shutdown().result(timeout=10)
@@ -98,11 +98,11 @@ def check_one_durable_server() -> None:
         probe.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     with tempfile.TemporaryDirectory() as data:
-        for expected in (5, 10):  # the second time, the first command comes from the disk
+        for expected in (5, 10):  # the second run replays the first command from disk
             with Raft.open(data, id="n1", address=address, fsm=Counter(), bootstrap={"n1": address}) as raft:
                 raft.wait_for_leader(timeout=20)
                 _, value, _ = apply_on_leader([raft], b"5")
-                assert value == expected, f"counted {value}, not {expected}"
+                assert value == expected, f"expected the counter to be {expected}, got {value}"
 
 
 def main() -> None:
@@ -110,7 +110,7 @@ def main() -> None:
     check_three_servers_in_memory()
     check_one_durable_server()
     left = [thread.name for thread in threading.enumerate() if thread.name.startswith("pyraft-")]
-    assert not left, f"threads left after shutdown: {left}"
+    assert not left, f"threads still running after shutdown: {left}"
     print(f"pyraft {pyraft.__version__} works")
 
 

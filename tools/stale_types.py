@@ -1,8 +1,9 @@
-"""Finds attributes that are read as what they were before, in what mypyc makes of a module.
+"""Find attribute reads in mypyc's output that rely on a stale type narrowing.
 
-After ``if self.stream is not None:`` mypy believes that until the end of the block, whatever is called there and
-whichever thread runs.  Python does not care.  Compiled code checks it each time it reads the attribute, and raises a
-TypeError, even in ``if self.stream is None``.  Code that takes the attribute into a variable once is safe.
+After ``if self.stream is not None:``, mypy assumes the narrowed type until the end of the block, even if a
+call or another thread changes the attribute. Interpreted code is unaffected. Compiled code checks the
+narrowed type on every read and raises TypeError, even in ``if self.stream is None``. Reading the attribute
+into a local variable once is safe.
 """
 
 from __future__ import annotations
@@ -16,16 +17,16 @@ _FUNCTION = re.compile(r"def ([^(]+)\(")
 _DECLARED = re.compile(r"(?!if )([\w, ]+) :: (.+)")
 _READ = re.compile(r"(\w+) = (?:borrow )?(\w+)\.(\w+)")
 _CAST = re.compile(r"\w+ = (?:borrow )?(?:cast|unbox)\(.+, (\w+)\)")
-_NO_LOOK = re.compile(r"(?:inc_ref|dec_ref|xdec_ref|keep_alive) |if is_error\(\w+\) goto")
-_NEVER = "if 0 goto"
+_NOT_A_CHECK = re.compile(r"(?:inc_ref|dec_ref|xdec_ref|keep_alive) |if is_error\(\w+\) goto")
+_DEAD_BRANCH = "if 0 goto"
 
 
 def stale_types(operations: Iterable[str], frozen: set[str]) -> Iterator[str]:
-    """Where an attribute is read and cast without a look at it in between.
+    """Yield a message for each attribute that is read and then cast without a check in between.
 
     Args:
-        operations: the lines of mypyc's ops.txt.
-        frozen: classes whose attributes never change.
+        operations: The lines of mypyc's ops.txt.
+        frozen: The names of classes whose attributes never change.
     """
     function, types, read, is_dead = "", dict[str, str](), dict[str, str](), False
     for line in map(str.strip, operations):
@@ -38,11 +39,14 @@ def stale_types(operations: Iterable[str], frozen: set[str]) -> Iterator[str]:
                 read[found[1]] = f"{found[2]}.{found[3]}"
         elif (found := _CAST.fullmatch(line)) and found[1] in read:
             if not is_dead:
-                yield f"{function} reads {read[found[1]]} as what it was when it looked: take it into a variable first"
-        elif line.startswith(_NEVER):
+                yield (
+                    f"{function} reads {read[found[1]]} with a narrowed type that may be stale: assign "
+                    "it to a local variable first"
+                )
+        elif line.startswith(_DEAD_BRANCH):
             is_dead = True
             continue
-        elif not _NO_LOOK.match(line) and not line.endswith(":"):
+        elif not _NOT_A_CHECK.match(line) and not line.endswith(":"):
             for name in re.findall(r"\w+", line):
                 read.pop(name, None)
         if not line.endswith(":"):
@@ -50,7 +54,7 @@ def stale_types(operations: Iterable[str], frozen: set[str]) -> Iterator[str]:
 
 
 def frozen_classes(sources: Iterable[Path]) -> set[str]:
-    """The names of frozen dataclasses."""
+    """Return the names of the frozen dataclasses in ``sources``."""
     return {
         node.name
         for source in sources
