@@ -10,7 +10,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from pyraft.core.runtime.compiled import is_compiled
+from pyraft.runtime.compiled import is_compiled
 
 from . import limits, peers
 from .subjects import CHECKOUT

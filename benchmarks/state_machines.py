@@ -16,7 +16,7 @@ from time import perf_counter, process_time
 from pyraft import Log, Sessions, Store
 from pyraft.store import commands
 from pyraft.store.extensions import do, open_session
-from pyraft.testing.checks.captured import captured_bytes
+from pyraft.testing.conformance.common import captured_bytes
 
 VALUE = b"x" * 100
 BATCH = 64

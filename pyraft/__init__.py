@@ -7,7 +7,7 @@ Importing this loads nothing else: each name brings its module when it is used f
 from os import environ as _environ
 
 if _environ.get("PYRAFT_PURE", "0") not in ("", "0"):  # a compiled install has the source, too
-    from pyraft.core.runtime.compiled import choose_source
+    from pyraft.runtime.compiled import choose_source
 
     choose_source()
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from .client import Client, Codec, Hold, Holder, Job, Json, Lock, Queue, ReplicatedDict, Watch
     from .config import Config, ReloadableConfig
     from .configuration import Configuration, Server, Suffrage
-    from .core.shared.state import RaftState
+    from .core.state.node_state import RaftState
     from .errors import (
         AbortedByRestoreError,
         CantBootstrapError,

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
+from ._addresses import shown
 from .errors import ConfigError, CorruptStoreError
-from .names import shown
 
 _LONGEST_ENCODED = 1024 * 1024
 """Ten thousand servers."""

@@ -18,9 +18,9 @@ from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
-from .core.runtime.loop_alarms import nap
-from .core.runtime.threads import Runtime, Task, checked_timeout, new_condition
 from .errors import WouldDeadlockError
+from .runtime.threads import Runtime, Task, checked_timeout, new_condition
+from .runtime.waiters import nap
 
 if TYPE_CHECKING:
     from .configuration import Configuration

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from .configuration import Server
-from .core.runtime.threads import Runtime, checked_timeout
-from .core.runtime.waiting import Waiters
 from .errors import ConfigError, RaftError, WouldDeadlockError
+from .runtime.threads import Runtime, checked_timeout
+from .runtime.waiters import Waiters
 
 Observation = Any
 """A RaftState (the role changed), one of the classes below, or a RequestVoteRequest or

@@ -16,17 +16,17 @@ from concurrent.futures import Future
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, overload
 
+from ._addresses import check_new_id, shown
 from .config import Config, ReloadableConfig
 from .configuration import Configuration, Server, check_configuration, encode_configuration
-from .core.leases import index_by_lease, leads_by_lease
+from .core.app_rpc import MAX_QUESTION_BYTES
 from .core.node import Node
+from .core.read_index import StateRead
+from .core.read_lease import index_by_lease, leads_by_lease
 from .core.rules.election import Ballot, has_promised
-from .core.rules.reconfiguration import Change, MembershipChange
-from .core.runtime.compiled import is_compiled
-from .core.runtime.fork_guard import ForkGuard
-from .core.runtime.interpreter import refuse_free_threads, refuse_patched_threads
-from .core.runtime.threads import Runtime, ThreadRuntime, checked_timeout
-from .core.shared.events import (
+from .core.rules.membership import Change, MembershipChange
+from .core.snapshot.user_restore import LARGEST_INDEX, Restoring
+from .core.state.events import (
     BootstrapRequested,
     CampaignRequested,
     LeaderRequest,
@@ -34,11 +34,8 @@ from .core.shared.events import (
     TransferRequested,
     VerifyRequested,
 )
-from .core.shared.leadership import Session
-from .core.shared.state import BALLOT_KEY, RaftState, encode_ballot, load_ballot
-from .core.threads.outside_snapshots import LARGEST_INDEX, Restoring
-from .core.threads.questions import MAX_QUESTION_BYTES
-from .core.threads.state_reads import StateRead
+from .core.state.leadership import Session
+from .core.state.node_state import BALLOT_KEY, RaftState, encode_ballot, load_ballot
 from .errors import (
     CantBootstrapError,
     CommandTooLargeError,
@@ -56,9 +53,11 @@ from .futures import ApplyFuture, ConfigurationFuture, IndexFuture, RaftFuture, 
 from .log import COMMAND, Log, LogType
 from .logstore.base import LogStore, StableStore
 from .messages import OLDEST_ACCEPTED_PROTOCOL_VERSION
-from .names import check_new_id, shown
 from .observers import LeadershipChanges, Observer
 from .recovery import refuse_used
+from .runtime.compiled import is_compiled
+from .runtime.process import ForkGuard, refuse_free_threads, refuse_patched_threads
+from .runtime.threads import Runtime, ThreadRuntime, checked_timeout
 from .snapshots.base import SnapshotMeta, SnapshotStore
 from .status import LeaderToCome, PeerState, PeerStatus, ServerInfo, Status
 from .transport.base import Transport, check_newcomers
@@ -189,7 +188,7 @@ class Raft:
             TransportError: the address cannot be listened on.
         """
         refuse_patched_threads()  # before anything waits for one
-        from .opening import open_parts
+        from ._open import open_parts
 
         parts = open_parts(
             path, id, fsm, address, bootstrap, config, advertise, transport, tls, snapshot_store, retain

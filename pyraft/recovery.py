@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 from zlib import crc32
 
+from ._addresses import check_callable
 from .config import Config
 from .configuration import (
     Configuration,
@@ -22,20 +23,19 @@ from .configuration import (
     decode_configuration,
     encode_configuration,
 )
-from .core.restoring import check_reaches, restore_newest
+from .core.apply.events import Captured
+from .core.apply.fsm_runner import FsmRunner
+from .core.apply.persist import write_snapshot
 from .core.rules.election import LAST_TERM, START_OF_LOG, Ballot, LogPosition
-from .core.rules.lineage import data_of_its_own
-from .core.runtime.threads import Runtime, ThreadRuntime
-from .core.shared.node_log import NodeLog
-from .core.shared.state import BALLOT_KEY, encode_ballot, load_ballot
-from .core.threads.fsm_events import Captured
-from .core.threads.fsm_runner import FsmRunner
-from .core.threads.snapshot_writing import write_snapshot
+from .core.rules.log_checksum import data_of_its_own
+from .core.snapshot.startup import check_reaches, restore_newest
+from .core.state.node_log import NodeLog
+from .core.state.node_state import BALLOT_KEY, encode_ballot, load_ballot
 from .errors import ConfigError, FSMFailedError, NodeFailedError, RaftError, SnapshotFailedError, StorageError
 from .fsm import FSM, FSMSnapshot, refuse_coroutines
 from .log import Log, LogType
 from .logstore.base import LogStore, StableStore
-from .names import check_callable
+from .runtime.threads import Runtime, ThreadRuntime
 from .snapshots.base import SnapshotMeta, SnapshotStore
 from .transport.base import Transport, check_newcomers
 

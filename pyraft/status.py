@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Any, NoReturn
 
 from .configuration import Configuration, Suffrage
-from .core.shared.state import RaftState
+from .core.state.node_state import RaftState
 from .errors import NodeFailedError, WouldDeadlockError
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyraft.core.runtime.compiled import is_compiled
+from pyraft.runtime.compiled import is_compiled
 
 replaces_a_part = pytest.mark.skipif(
     is_compiled(),

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from pyraft.configuration import Configuration
-from pyraft.core.roles.leader import Leader
-from pyraft.core.rules.reconfiguration import MembershipChange
-from pyraft.core.shared.events import (
+from pyraft.core.leader.leader import Leader
+from pyraft.core.rules.membership import MembershipChange
+from pyraft.core.state.events import (
     AddressLookedAt,
     MembershipRequested,
     PeerMatched,

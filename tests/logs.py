@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pyraft.core.rules.election import LogPosition
-from pyraft.core.shared.node_log import NodeLog
+from pyraft.core.state.node_log import NodeLog
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
 

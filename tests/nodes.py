@@ -10,15 +10,14 @@ from contextlib import ExitStack, contextmanager
 
 from pyraft import FSM, Config, Raft
 from pyraft.configuration import Configuration, Server
+from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.context import NodeContext
+from pyraft.core.notifier import Notifier
 from pyraft.core.rules.election import Ballot
 from pyraft.core.rules.membership import Configurations
-from pyraft.core.runtime.threads import NotifyChannel, ThreadRuntime
-from pyraft.core.shared.events import ProposalsWaiting
-from pyraft.core.shared.proposals import ProposalQueue
-from pyraft.core.shared.state import NodeState, encode_ballot
-from pyraft.core.threads.fsm_runner import FsmRunner
-from pyraft.core.threads.notifier import Notifier
+from pyraft.core.state.events import ProposalsWaiting
+from pyraft.core.state.node_state import NodeState, encode_ballot
+from pyraft.core.state.proposals import ProposalQueue
 from pyraft.log import Log
 from pyraft.logstore import InmemStore
 from pyraft.messages import (
@@ -32,6 +31,7 @@ from pyraft.messages import (
     TimeoutNowRequest,
 )
 from pyraft.raft import bootstrap_cluster
+from pyraft.runtime.threads import NotifyChannel, ThreadRuntime
 from pyraft.snapshots import DiscardSnapshotStore, SnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from pyraft.transport.base import IncomingRpc

@@ -215,7 +215,7 @@ def object_inside(module: str, imported: Import) -> str | None:
         return (
             None
             if allowed
-            else "only transport/_parts/wire.py, admin.py and leader_health.py may touch generated code"
+            else "only transport/_grpc/codec.py, admin.py and leader_health.py may touch generated code"
         )
     if matches(module, TESTING):
         return None
@@ -356,7 +356,7 @@ PLANTED = {
         "lies nearer to the core",
     ),
     "an arrow outwards, inside a function": (
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "def f():\n    from ..roles import leader",
         "lies nearer to the core",
     ),
@@ -389,24 +389,24 @@ PLANTED = {
     "a server needed inside": ("raft.py", "from .server import App", "stand on top"),
     "testing needed inside": ("core/node.py", "from ..testing import cluster", "for users' tests"),
     "a clock of one's own": ("core/node.py", "import time", "runtime"),
-    "a thread of one's own": ("core/threads/replicator.py", "from threading import Thread", "runtime"),
+    "a thread of one's own": ("core/replication/replicator.py", "from threading import Thread", "runtime"),
     "a queue of one's own": ("logstore/cache.py", "def f():\n    import queue", "runtime"),
     "chance that is not only a type": (
         "core/rules/timing.py",
         "if True:\n    import random",
         "runtime",
     ),
-    "grpc elsewhere": ("transport/_parts/wire.py", "import grpc.aio", "only transport.grpc_transport"),
+    "grpc elsewhere": ("transport/_grpc/codec.py", "import grpc.aio", "only transport.grpc_transport"),
     "lmdb elsewhere": ("opening.py", "import lmdb", "only logstore.lmdb_store, logstore._parts.environment"),
     "generated code elsewhere": (
         "transport/grpc_transport.py",
         "from . import raft_transport_pb2",
-        "only transport/_parts/wire.py",
+        "only transport/_grpc/codec.py",
     ),
     "generated code in testing": (
         "testing/cluster.py",
         "from ..transport.raft_transport_pb2 import Log",
-        "only transport/_parts/wire.py",
+        "only transport/_grpc/codec.py",
     ),
     "a hidden import": ("core/node.py", "from importlib import import_module", "may"),
     "an unknown module": ("helpers.py", "", "LAYERS of tests/test_import_layers.py"),
@@ -415,7 +415,7 @@ PLANTED = {
 
 HARMLESS = {
     "its own layer": ("core/rules/membership.py", "from .election import majority"),
-    "towards the core": ("core/roles/leader.py", "from .. import rpc_handlers\nfrom ...log import Log"),
+    "towards the core": ("core/leader/leader.py", "from .. import rpc_handlers\nfrom ...log import Log"),
     "a seam": ("core/node.py", "from ..logstore.base import LogStore"),
     "a seam, by its package": ("core/node.py", "from ..logstore import base"),
     "chance as a type": (
@@ -428,9 +428,9 @@ HARMLESS = {
     ),
     "opening imported late": ("raft.py", "def open():\n    from .opening import open_parts"),
     "opening knows stores": ("opening.py", "from .logstore.lmdb_store import LMDBStore"),
-    "a thread in the runtime": ("core/runtime/threads.py", "import threading, time, queue, random"),
-    "wire uses generated code": ("transport/_parts/wire.py", "from .. import raft_transport_pb2"),
-    "a server uses the API": ("server/app.py", "from ..raft import Raft\nfrom ..store import Store"),
+    "a thread in the runtime": ("runtime/threads.py", "import threading, time, queue, random"),
+    "wire uses generated code": ("transport/_grpc/codec.py", "from .. import raft_transport_pb2"),
+    "a server uses the API": ("server/http/app.py", "from ..raft import Raft\nfrom ..store import Store"),
     "testing uses everything": (
         "testing/cluster.py",
         "import time\nfrom .. import Raft\nfrom ..core.node import x",

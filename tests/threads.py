@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from pyraft.core.runtime.threads import ThreadRuntime
+from pyraft.runtime.threads import ThreadRuntime
 from tests.nodes import PATIENCE
 
 

@@ -15,9 +15,10 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 from urllib.parse import quote
 
-from ..client.refusals import RetryPolicy, is_for_another, reason_of
-from ..client.servers import Servers, places_of
-from ..client.wire import (
+from .._addresses import reachable, split_address
+from ..client.http.endpoints import Servers, places_of
+from ..client.http.retry import RetryPolicy, is_for_another, reason_of
+from ..client.http.transport import (
     CONNECT_SECONDS,
     HandshakeRejectedError,
     HttpWire,
@@ -29,11 +30,9 @@ from ..client.wire import (
     parse_events,
 )
 from ..errors import ConfigError, NotDeliveredError, TransportError
-from ..names import reachable, split_address
 from ..runtime import ThreadRuntime
-from .ending import NO, NOT_APPLIED, UNKNOWN, USAGE, End
-from .streams import tell
-from .tables import printable, unwrapped
+from .exit_codes import NO, NOT_APPLIED, UNKNOWN, USAGE, End
+from .output import printable, tell, unwrapped
 
 if TYPE_CHECKING:
     import ssl
@@ -407,9 +406,9 @@ def tls_contexts(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
             )
         return None
     # Import late: commands without TLS do not need these.
-    from ..client.certificates import Contexts
+    from ..client.http.transport import Contexts
     from ..transport.tls import Tls, certificates_in
-    from .temporary import find_place
+    from .process import find_place
 
     if not certificates_in(_read("--ca", options.ca)):
         raise End(USAGE, f"--ca {options.ca!r} holds no certificate: it takes that of the authority, as PEM")

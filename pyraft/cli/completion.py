@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from argparse import Namespace
 
-from .ending import DONE
-from .tables import say
+from .exit_codes import DONE
+from .output import say
 
 _BASH = """\
 # eval "$(pyraft completion {shell})"

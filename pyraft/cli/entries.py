@@ -13,7 +13,7 @@ from ..log import Log, LogType
 from ..store import commands
 from ..store.calls import decode_call
 from ..store.extensions import Do, End, Open, SetLimit, read_extension
-from .tables import printable
+from .output import printable
 
 _MOST_CHARACTERS = 60
 _MOST_PARTS = 20

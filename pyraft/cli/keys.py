@@ -7,11 +7,11 @@ from argparse import Namespace
 from typing import Any
 from urllib.parse import urlencode
 
-from ..client.wire import Reply
+from ..client.http.transport import Reply
 from ..config import LARGEST_MESSAGE_BYTES
 from .cluster import Cluster, checked_text, key_path
-from .ending import DONE, USAGE, End
-from .tables import printable, say, say_bytes, say_json, say_next, say_table
+from .exit_codes import DONE, USAGE, End
+from .output import printable, say, say_bytes, say_json, say_next, say_table
 
 _SHORT = 60
 

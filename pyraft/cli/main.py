@@ -12,9 +12,8 @@ from typing import Any
 
 from .. import __version__
 from .cluster import DEFAULT_SERVERS
-from .ending import UNKNOWN, End
-from .streams import fill_gaps, silence, tell
-from .tables import printable
+from .exit_codes import UNKNOWN, End
+from .output import fill_gaps, printable, silence, tell
 
 _HIDDEN = "\0--"
 """No argument of a process can be this."""
@@ -178,7 +177,7 @@ def _add_serving(commands: Any) -> None:
         help="a separate CA for client certificates, trusted on the client port only; without it, a client "
         "certificate can act as a member",
     )
-    serve.set_defaults(run="serving:serve")
+    serve.set_defaults(run="serve:serve")
 
     dev = commands.add_parser("dev", help="run a cluster on this machine until Ctrl-C", epilog=_CODES)
     dev.add_argument(
@@ -223,7 +222,7 @@ def _add_keys(add: _Add) -> None:
 def _add_lock(add: _Add) -> None:
     lock = add(
         "lock",
-        "locking:lock",
+        "lock:lock",
         "run PROGRAM while nobody else has the lock NAME; it is stopped before another one can have it",
         usage="pyraft lock [options] NAME -- PROGRAM ...",
     )
@@ -270,7 +269,7 @@ def _add_members(commands: Any) -> None:
 
 
 def _add_backups(add: _Add) -> None:
-    backup = add("backup", "backups:backup", "write the state of the cluster to one file, checked")
+    backup = add("backup", "backup:backup", "write the state of the cluster to one file, checked")
     backup.add_argument("file", type=_path, metavar="FILE", help="replaced only by a whole backup")
     backup.add_argument(
         "--max-age",
@@ -279,7 +278,7 @@ def _add_backups(add: _Add) -> None:
         metavar="SECONDS",
         help="what it may lack; inf = what one member has, for a cluster without a leader; default: 0",
     )
-    restore = add("restore", "backups:restore", "replace the state of the whole cluster by a backup")
+    restore = add("restore", "backup:restore", "replace the state of the whole cluster by a backup")
     restore.add_argument("file", type=_path, metavar="FILE")
     restore.add_argument("--yes", action="store_true", help="do not ask")
 
@@ -297,18 +296,18 @@ def _add_stopped(commands: Any) -> None:
         command.set_defaults(run=run)
         return command
 
-    log = add("log", "stopped:log", "the log of a server that is down, as people read it; changes nothing")
+    log = add("log", "offline:log", "the log of a server that is down, as people read it; changes nothing")
     log.add_argument("--first", type=_revision, default=1, metavar="ENTRY", help="begin there")
     log.add_argument("--last", type=_revision, metavar="ENTRY", help="end there")
     check = add(
         "check",
-        "stopped:check",
+        "offline:check",
         "read all that a server has, or a backup, and name what is damaged",
         ", or the file of a backup",
     )
     for command in (log, check):
         command.add_argument("--json", action="store_true", help="for programs")
-    recover = add("recover", "recovering:recover", "go on with one server after a majority was lost for good")
+    recover = add("recover", "recover:recover", "go on with one server after a majority was lost for good")
     recover.add_argument(
         "file",
         type=_path,

@@ -7,8 +7,8 @@ from typing import Any
 from urllib.parse import quote
 
 from .cluster import Cluster, checked_text
-from .ending import DONE, NO, NOT_APPLIED, UNKNOWN, USAGE, End
-from .tables import printable, say, say_json, say_table
+from .exit_codes import DONE, NO, NOT_APPLIED, UNKNOWN, USAGE, End
+from .output import printable, say, say_json, say_table
 
 _CATCH_UP_SECONDS = 30.0
 """A leader gives up a server that it cannot reach after ten election timeouts, and says why."""

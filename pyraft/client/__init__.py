@@ -8,27 +8,27 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ..store.shelves import Holder
+    from ..store.semaphores import Holder
     from .client import Client
-    from .hold import Hold
-    from .lock import Lock
-    from .mapping import Codec, Json, ReplicatedDict
-    from .queue import Job, Queue
-    from .watch import Watch
+    from .recipes.grants import Hold
+    from .recipes.lock import Lock
+    from .recipes.mapping import Codec, Json, ReplicatedDict
+    from .recipes.queue import Job, Queue
+    from .recipes.watch import Watch
 
 __all__ = ["Client", "Codec", "Hold", "Holder", "Job", "Json", "Lock", "Queue", "ReplicatedDict", "Watch"]
 
 _HOMES = {
     "Client": ".client",
-    "Codec": ".mapping",
-    "Hold": ".hold",
-    "Holder": "..store.shelves",
-    "Job": ".queue",
-    "Json": ".mapping",
-    "Lock": ".lock",
-    "Queue": ".queue",
-    "ReplicatedDict": ".mapping",
-    "Watch": ".watch",
+    "Codec": ".recipes.mapping",
+    "Hold": ".recipes.grants",
+    "Holder": "..store.semaphores",
+    "Job": ".recipes.queue",
+    "Json": ".recipes.mapping",
+    "Lock": ".recipes.lock",
+    "Queue": ".recipes.queue",
+    "ReplicatedDict": ".recipes.mapping",
+    "Watch": ".recipes.watch",
 }
 
 if not TYPE_CHECKING:  # A type checker would otherwise accept any name.

@@ -12,15 +12,15 @@ from ..errors import ConfigError, ConflictError, NotAppliedError
 from ..futures import RaftFuture
 from ..store import commands
 from ..store.calls import MARK, encode_call
+from ..store.changes import Entry
 from ..store.extensions import LONGEST_TTL
-from ..store.values import Entry
-from .core import ClientRuntime, Core, checked_ttl
-from .lock import Lock
-from .mapping import Codec, Json, ReplicatedDict
-from .queue import Queue
+from .context import ClientRuntime, Core, checked_ttl
+from .http.transport import HttpWire, Wire
 from .reads import checked_max_age
-from .watch import Watch, checked_cursor
-from .wire import HttpWire, Wire
+from .recipes.lock import Lock
+from .recipes.mapping import Codec, Json, ReplicatedDict
+from .recipes.queue import Queue
+from .recipes.watch import Watch, checked_cursor
 
 if TYPE_CHECKING:
     import ssl
@@ -351,7 +351,7 @@ def _context(tls: Any, runtime: Runtime) -> Callable[[], ssl.SSLContext]:
     import ssl
 
     from ..transport.tls import Tls
-    from .certificates import Contexts
+    from .http.transport import Contexts
 
     if isinstance(tls, ssl.SSLContext):
         if tls.protocol == ssl.PROTOCOL_TLS_SERVER:

@@ -21,14 +21,14 @@ from ..errors import (
     UnsupportedProtocolError,
 )
 from ..store import commands
-from .replies import outcome_of
-from .workers import run_safely
+from .futures import run_safely
+from .http.retry import outcome_of
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
 
     from ..runtime import Runtime
-    from .workers import Alarms
+    from .futures import Alarms
 
 MOST_COMMANDS = 1024
 MOST_BYTES = 1 << 20

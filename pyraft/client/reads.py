@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import ConfigError, NotAppliedError, ReadTimeoutError, TransportError
 from ..runtime import NotifyChannel
-from ..store.packing import pack
-from . import replies
+from ..store.codec import pack
+from .http import retry
+from .http.endpoints import Patience, Servers
+from .http.retry import RetryPolicy, error_of, not_yet
+from .http.transport import Place, Question, Reply, Wire
 from .outbox import Done
-from .refusals import RetryPolicy, error_of, not_yet
-from .servers import Patience, Servers
-from .wire import Place, Question, Reply, Wire
 
 if TYPE_CHECKING:
     from ..runtime import Runtime, Task
-    from .workers import Alarms
+    from .futures import Alarms
 
 _MOST_TOGETHER = 1024
 _MOST_BYTES = 1 << 20
@@ -150,7 +150,7 @@ class Reader:
             if reply.status != 200:
                 self._take_refusal(place, reply, batch)
                 return
-            _, index, answers, *_ = replies.fields_of(place, reply, 3)
+            _, index, answers, *_ = retry.fields_of(place, reply, 3)
         except Exception as error:  # whatever it is: this thread goes on
             if isinstance(error, TransportError):
                 self._patience.miss()
@@ -163,7 +163,7 @@ class Reader:
         self._retry.record_success()
         self._trouble = ""
         for reading, answer in zip(batch, answers, strict=False):
-            self._tell(reading, *replies.outcome_of(answer))
+            self._tell(reading, *retry.outcome_of(answer))
         if not answers:
             self._go_on_elsewhere(NotAppliedError(f"{place} answered nothing"))
 

@@ -6,33 +6,33 @@ from collections.abc import Callable
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from .._addresses import shown
 from ..config import Config
 from ..errors import RaftError, TransferFailedError
 from ..futures import RaftFuture
 from ..messages import AppendEntriesRequest, InstallSnapshotRequest
-from ..names import shown
 from ..observers import LeaderObservation, Leaderships
+from ..runtime.threads import Inbox, Runtime, Task
+from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotMeta
 from ..transport.base import IncomingRpc, Transport
-from .parts import Parts
+from .apply.fsm_runner import FsmRunner
+from .notifier import Notifier
 from .rules.election import LogPosition
 from .rules.membership import Configurations
-from .runtime.threads import Inbox, Runtime, Task
-from .runtime.waiting import Waiters
-from .shared.events import CompactFurther, ConfigReloaded, SnapshotTaken
-from .shared.foreign_logs import ForeignLogs
-from .shared.leadership import Leadership
-from .shared.problems import Problems
-from .shared.promise import Promise
-from .shared.proposals import ProposalQueue
-from .shared.state import NodeState, RaftState
-from .threads.fsm_runner import FsmRunner
-from .threads.notifier import Notifier
+from .services import Parts
+from .state.events import CompactFurther, ConfigReloaded, SnapshotTaken
+from .state.foreign_logs import ForeignLogs
+from .state.leadership import Leadership
+from .state.lease_grant import Promise
+from .state.node_state import NodeState, RaftState
+from .state.problems import Problems
+from .state.proposals import ProposalQueue
 
 if TYPE_CHECKING:
     import random
 
-    from .threads.snapshotter import Snapshotter
+    from .snapshot.snapshotter import Snapshotter
 
 
 class Spawn(Protocol):

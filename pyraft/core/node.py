@@ -33,25 +33,30 @@ from ..messages import (
     RequestVoteRequest,
 )
 from ..recovery import refuse_used
+from ..runtime.threads import Inbox, NotifyChannel, Runtime, Task
+from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotStore
 from ..transport.base import IncomingRpc, SnapshotSource, Transport
+from .app_rpc import Questions
+from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
-from .installing import receive_snapshot
-from .restoring import check_reaches, restore_newest
-from .roles.arrival import Arrival
+from .disk_monitor import DirectoryWatch, SnapshotWatch, checks_of
+from .install_snapshot import receive_snapshot
+from .leader.leader import Leader
+from .notifier import Notifier
+from .read_index import Reader
 from .roles.base import Next, Role, RoleName
 from .roles.candidate import Candidate
+from .roles.discovery import Arrival
 from .roles.follower import Follower
-from .roles.leader import Leader
-from .rpc_handlers import answer_heartbeat, grow_up, object_to
-from .rules.contradictions import contradictions
+from .roles.vote_guard import screen_candidate
+from .rpc_handlers import answer_heartbeat, grow_up, object_to, with_sender
 from .rules.election import must_screen_candidates
-from .rules.senders import with_sender
-from .runtime.threads import Inbox, NotifyChannel, Runtime, Task
-from .runtime.waiting import Waiters
-from .server_threads import ServerThreads
-from .shared import machines
-from .shared.events import (
+from .snapshot.backups import Backups
+from .snapshot.snapshotter import Snapshotter
+from .snapshot.startup import check_reaches, restore_newest
+from .state import problems
+from .state.events import (
     BootstrapRequested,
     CampaignRequested,
     ConfigReloaded,
@@ -61,17 +66,10 @@ from .shared.events import (
     SnapshotTaken,
     StopRequested,
 )
-from .shared.proposals import ProposalQueue, futures_of
-from .shared.state import NodeState, RaftState
-from .threads.backups import Backups
-from .threads.directory_watch import DirectoryWatch, checks_of
-from .threads.fsm_runner import FsmRunner
-from .threads.notifier import Notifier
-from .threads.questions import Questions
-from .threads.reads import Reader
-from .threads.snapshot_watch import SnapshotWatch
-from .threads.snapshotter import Snapshotter
-from .vote_guard import screen_candidate
+from .state.node_state import NodeState, RaftState
+from .state.problems import contradictions
+from .state.proposals import ProposalQueue, futures_of
+from .supervisor import ServerThreads
 
 _WITH_FUTURE = BootstrapRequested | CampaignRequested | LeaderRequest
 _VOTE_REQUESTS = (RequestVoteRequest, RequestPreVoteRequest)
@@ -188,7 +186,7 @@ class Node:
         context.problems.first_members = self.first_members or Configuration()
         for text in contradictions(context.id, context.header.addr, known, self.first_members):
             context.log.warning("%s", text)
-        used = machines.begin(self._fsm, self, is_restored=context.fsm.has_changed)
+        used = problems.begin(self._fsm, self, is_restored=context.fsm.has_changed)
         if used:
             context.log.warning("%s", used)
         try:
@@ -378,7 +376,7 @@ class Node:
 
     def _finish(self, problem: RaftError | None) -> None:
         self._mark_parts(None)
-        machines.end(self._fsm, self, self.context.fsm.has_changed)
+        problems.end(self._fsm, self, self.context.fsm.has_changed)
         try:
             self._on_stopped()
         except Exception:

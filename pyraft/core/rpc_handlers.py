@@ -5,11 +5,14 @@ reply: an answer we cannot stand behind is worse than silence.
 
 The file is long because what a server promises to others, in votes and in entries, is to be read in one place; the
 rules that it goes by are in ``rules``.
+
+Who sent a request that has no id in it: hashicorp/raft names only the address before 1.3.7.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import TypeVar
 
 from ..configuration import Configuration
 from ..errors import CorruptStoreError, TransportError, UnsupportedProtocolError
@@ -31,7 +34,7 @@ from ..messages import (
     StandingResponse,
 )
 from .context import NodeContext
-from .promising import (
+from .read_lease import (
     begin_electing,
     end_electing,
     is_free_to_elect,
@@ -53,7 +56,7 @@ from .rules.election import (
 )
 from .rules.membership import ballot_on_refusal, is_grown_up
 from .rules.replication import agreement_bound, count_already_stored, is_contiguous, went_another_way
-from .shared.state import NodeState, RaftState
+from .state.node_state import NodeState, RaftState
 
 # Texts that Go servers know.
 VERSION_TEXT = "operation not supported with current protocol version"
@@ -61,6 +64,8 @@ UNEXPECTED_TEXT = "unexpected command"
 
 OLD_CHANGES = "old changes"
 """Under this topic it is a problem that a leader has entries which this server does not take."""
+
+R = TypeVar("R", bound=Request | InstallSnapshotRequest)
 
 
 def check_version(header: RpcHeader) -> UnsupportedProtocolError | None:
@@ -491,3 +496,17 @@ def apply_committed(node: NodeContext, before: int) -> None:
         node.fsm.committed_up_to(commit)
     else:
         node.fsm.committed(logs)
+
+
+def with_sender(request: R, members: Configuration) -> R:
+    """``request`` with the id of the member at its sender's address, if the transport found only that.
+
+    Where ids are addresses it is right already.
+    """
+    header = request.header
+    if header.id != header.addr or not header.addr or members.find(header.id) is not None:
+        return request
+    for server in members.servers:
+        if server.address == header.addr:
+            return replace(request, header=replace(header, id=server.id))
+    return request

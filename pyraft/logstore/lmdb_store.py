@@ -27,7 +27,6 @@ from typing import TypeAlias
 
 import lmdb
 
-from ..core.runtime.mounts import network_file_system
 from ..errors import (
     ConfigError,
     CorruptStoreError,
@@ -35,14 +34,13 @@ from ..errors import (
     StorageError,
 )
 from ..log import Log
-from ._parts.content import Content, with_tail
-from ._parts.database import Database
-from ._parts.directory import IDENTITY, StoreDirectory
-from ._parts.environment import Environment, Transaction, checked_map_size
-from ._parts.journal import Journal, create
-from ._parts.lmdb_errors import corrupt, open_errors, write_error
-from ._parts.place import Place
-from ._parts.records import (
+from ..runtime.fs import network_file_system
+from ._lmdb.database import Content, Database, with_tail
+from ._lmdb.directory import IDENTITY, Place, StoreDirectory
+from ._lmdb.environment import Environment, Transaction, checked_map_size
+from ._lmdb.errors import corrupt, open_errors, write_error
+from ._lmdb.journal import Journal, create
+from ._lmdb.records import (
     LARGEST_INDEX,
     Append,
     Batch,

@@ -5,10 +5,9 @@
 
 from __future__ import annotations
 
-from .app import App
-from .gateway import Gateway
-from .guard import Guard
-from .rights import Rights
+from .gateway.gateway import Gateway
+from .http.app import App
+from .http.auth import Guard, Rights
 from .server import Server
 
 __all__ = ["App", "Gateway", "Guard", "Rights", "Server"]

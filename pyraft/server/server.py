@@ -11,26 +11,25 @@ from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
 from .. import __version__
+from .._addresses import check_callable, is_everywhere, split_address
 from ..client import Client
-from ..client.core import ClientRuntime
-from ..client.local import AppWire
+from ..client.context import ClientRuntime
+from ..client.http.asgi import AppWire
 from ..config import Config
 from ..configuration import Configuration
 from ..errors import ConfigError, NotStartedError, TransportError, WouldDeadlockError
 from ..fsm import FSM
-from ..names import check_callable, is_everywhere, split_address
 from ..raft import Raft
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
 from ..store import Sessions, Store
-from .app import App
-from .gateway import Gateway
-from .guard import Guard, checked_hosts
-from .inherited import note_listening
-from .joining import join_cluster
-from .renewal import Renewal
-from .rights import Rights
+from .gateway.gateway import Gateway
+from .http.app import App
+from .http.auth import Guard, Rights, checked_hosts
+from .http.fork_safety import note_listening
+from .http.health import is_of_this_machine
+from .join import join_cluster
+from .reload import Renewal
 from .trust import MemberPortFilter, exposure, shares_ca
-from .verdict import is_of_this_machine
 
 if TYPE_CHECKING:
     import uvicorn
@@ -314,7 +313,7 @@ def _check_extra() -> None:
 def _http_server(app: App, renewal: Renewal) -> uvicorn.Server:
     import uvicorn
 
-    from .connections import Connection
+    from .http.protocol import Connection
 
     config = uvicorn.Config(
         app,

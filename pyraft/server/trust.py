@@ -9,10 +9,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 
-from ..transport._parts.certificates import identities
-from ..transport.tls import Tls
-from .rights import ADMIN, LEVELS, Rights
-from .verdict import is_of_this_machine
+from ..transport.tls import Tls, identities
+from .http.auth import ADMIN, LEVELS, Rights
+from .http.health import is_of_this_machine
 
 _log = logging.getLogger(__name__)
 _EMPTY_SUBJECT = b"\x30\x00"

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeAlias, cast
 
 from ..configuration import Configuration, Server, Suffrage, check_configuration
-from ..core.runtime.disk import sync_directory, sync_file
 from ..errors import ConfigError, RaftError, SnapshotFailedError
-from ._parts.crc64 import crc64
+from ..runtime.fs import sync_directory, sync_file
+from ._crc64 import crc64
 from .base import SnapshotMeta
 
 if TYPE_CHECKING:

@@ -22,13 +22,11 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ..configuration import Configuration
-from ..core.runtime.disk import disk_errors, make_directory, occupy_standard_streams, sync_directory
-from ..core.runtime.fork_guard import ForkGuard
 from ..errors import ConfigError, RaftError, StorageError
+from ..runtime.fs import disk_errors, make_directory, occupy_standard_streams, sync_directory
+from ..runtime.process import ForkGuard
 from ..transport.base import Transport
-from ._parts.checked_reader import Expected, check, open_checked
-from ._parts.file_sink import FileSink
-from ._parts.snapshot_folder import (
+from ._file.meta import (
     ID,
     META,
     REMEDY,
@@ -43,6 +41,8 @@ from ._parts.snapshot_folder import (
     read_meta,
     unfinished,
 )
+from ._file.reader import Expected, check, open_checked
+from ._file.sink import FileSink
 from .base import SnapshotMeta, SnapshotSink, SnapshotStore
 
 FOLDER = "snapshots"

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from . import commands, extensions
-from .answers import pack_answer, pack_refusal, read_answer
-from .asking import answer_query, check_command
 from .calls import command, encode_call, query
+from .changes import Changes, Entry, Page, Sizes
+from .codec import pack_answer, pack_refusal, read_answer
+from .dispatch import answer_query, check_command
 from .extensions import session_of
 from .replicated import Replicated
+from .semaphores import Holder, Lending, Loan
 from .sessions import Sessions
-from .shelves import Holder, Lending, Loan
 from .store import Store
-from .values import Changes, Entry, Page, Sizes
 
 __all__ = [
     "Changes",

@@ -14,8 +14,8 @@ from inspect import Parameter
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast
 
 from ..errors import ConfigError
+from .codec import pack, unpack
 from .limits import check_limits
-from .packing import pack, unpack
 
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])

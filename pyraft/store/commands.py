@@ -15,8 +15,8 @@ from typing import Any
 
 from ..config import LARGEST_MESSAGE_BYTES
 from ..errors import CommandTooLargeError, ConfigError
+from .codec import pack, unpack
 from .limits import check_limits
-from .packing import pack, unpack
 
 VERSION = 1
 MOST_KEY_BYTES = 1024

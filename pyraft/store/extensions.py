@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from ..errors import ConfigError
 from ..log import Log
-from .packing import pack, unpack
+from .codec import pack, unpack
 
 MARK = b"pyraft"
 VERSION = 1

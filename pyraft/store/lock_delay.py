@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import count
 
+from .semaphores import Captured
 from .session_table import Session, SessionTable
-from .shelves import Captured
 
 _FIRST_PLACEHOLDER = 1 << 62
 """Other session ids are log indexes, which stay below this value."""

@@ -11,12 +11,10 @@ from ..configuration import Configuration
 from ..errors import CommandTooLargeError, ConfigError, CorruptStoreError
 from ..fsm import FSM, ConfigurationStore
 from ..log import Log
-from .answers import pack_answer, pack_refusal, refusal
-from .attributes import Attributes, is_method
 from .calls import MARK, Call, UnknownCall, decode_call, is_query
+from .codec import pack, pack_answer, pack_refusal, refusal, unpack
 from .limits import check_limits
-from .packing import pack, unpack
-from .plain import PLAIN, unpack_state
+from .replicated_state import PLAIN, Attributes, is_method, unpack_state
 
 _MAGIC = b"pyraft-replicated-1\n"
 _ATOMS = (type(None), bool, int, float, str, bytes)

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, cast
 from ..errors import ConfigError, CorruptStoreError
 from ..fsm import FSMSnapshot
 from ..snapshots.base import SnapshotSink
-from .packing import pack, unpack
+from .codec import pack, unpack
 from .session_table import Session, SessionTable
 
 MAGIC = b"pyraft-sessions-1\n"

@@ -13,7 +13,7 @@ from collections import deque
 from typing import Any
 
 from ..errors import SessionEndedError
-from .answers import ANSWER_GONE, OUT_OF_ORDER, TOO_MANY_OPEN, pack_refusal, refusal
+from .codec import ANSWER_GONE, OUT_OF_ORDER, TOO_MANY_OPEN, pack_refusal, refusal
 from .extensions import Do
 
 MOST_SESSIONS = 10_000

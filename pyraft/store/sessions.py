@@ -10,7 +10,7 @@ from ..configuration import Configuration
 from ..errors import ConfigError, StateFullError
 from ..fsm import FSM, BackupRewriter, BatchingFSM, ConfigurationStore, FSMSnapshot, refuse_coroutines
 from ..log import Log
-from .answers import pack_answer, pack_refusal, refusal
+from .codec import pack_answer, pack_refusal, refusal
 from .extensions import MARK, Do, End, Extension, Open, SetLimit, read_extension
 from .lock_delay import delay_grants
 from .session_snapshot import as_stored, read

@@ -14,14 +14,13 @@ from ..errors import CommandTooLargeError, ConfigError, ConflictError, StateFull
 from ..fsm import BatchingFSM
 from ..log import Log
 from . import store_snapshot
-from .answers import pack_answer, pack_refusal, refusal
+from .changes import OVERHEAD, Changes, Entry, Page, Recent, Sizes
+from .codec import pack_answer, pack_refusal, refusal
 from .commands import LARGEST_NUMBER, decode
 from .extensions import session_of
-from .recent import OVERHEAD, Recent
+from .semaphores import MOST_TICKETS, Asker, Captured, Holder, Lending, Loan, Shelves, stored
 from .session_table import MOST_ANSWER_BYTES
-from .shelves import MOST_TICKETS, Asker, Captured, Holder, Lending, Loan, Shelves, stored
 from .table import Read, Table
-from .values import Changes, Entry, Page, Sizes
 
 _log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import msgpack
 from ..errors import CorruptStoreError
 from ..fsm import FSMSnapshot
 from ..snapshots.base import SnapshotSink
-from .shelves import Captured, Shelves, stored
+from .semaphores import Captured, Shelves, stored
 from .table import Cell
 
 MAGIC = b"pyraft-store-1\n"

@@ -6,14 +6,14 @@ from .check_fsm import check_fsm
 from .check_log_store import check_log_store
 from .check_snapshot_store import check_snapshot_store
 from .check_transport import check_transport
+from .checkers.linearizability import Model, Operation, check_linearizable
 from .cluster import SimCluster, SimServer
-from .faults.basic import Fault
-from .faults.fault_mix import draw_faults
-from .judges.linearizability import Model, Operation, check_linearizable
-from .judges.violation import Violation
+from .faults.base import Fault
+from .faults.profiles import draw_faults
 from .scenario import Scenario, draw_scenario, load_scenario, run_scenario
+from .sim.tasks import SimulationError
+from .sim.violation import Violation
 from .sim_kv import KvFsm
-from .world.tasks import SimulationError
 
 __all__ = [
     "Fault",

@@ -15,15 +15,14 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from ..errors import ConfigError
-from .campaign.campaign import Campaign, Plan
-from .campaign.campaign_report import Progress, summary, unreached
-from .campaign.campaign_worker import usable_cpus
-from .campaign.options import Options, add_options, read_options
-from .campaign.recorder import ReachedStep
-from .campaign.replay import replay, story
-from .campaign.shrink import shrink
-from .judges.coverage import SITUATIONS
-from .judges.crash_windows import WINDOWS
+from .checkers.coverage import SITUATIONS
+from .checkers.state import WINDOWS
+from .harness.trace import ReachedStep
+from .runner.batch import Campaign, Plan, Progress, summary, unreached
+from .runner.options import Options, add_options, read_options
+from .runner.replay import replay, story
+from .runner.shrink import shrink
+from .runner.worker import usable_cpus
 from .scenario import Scenario, load_fsm, load_scenario
 
 

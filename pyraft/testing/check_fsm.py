@@ -18,10 +18,8 @@ from typing import Any, BinaryIO, cast
 from ..errors import ConfigError
 from ..fsm import FSM, BatchingFSM, FSMSnapshot
 from ..log import Log
-from .campaign.describe import describe, short
-from .checks.captured import MemorySink
-from .checks.fsm_worlds import live_elsewhere, other_clock_and_chance
-from .checks.processes import NotReachable
+from .conformance.common import MemorySink, NotReachable, describe, short
+from .conformance.fsm import live_elsewhere, other_clock_and_chance
 
 FsmFactory = Callable[[], FSM]
 

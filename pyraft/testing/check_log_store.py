@@ -16,7 +16,8 @@ from typing import Any
 from ..errors import ConfigError, LogNotFoundError
 from ..log import Log, LogType
 from ..logstore.base import LogStore, StableStore
-from .checks.log_store_bench import (
+from .conformance.common import NotReachable, call_elsewhere
+from .conformance.log_store import (
     NO_LIMIT,
     _Bench,
     _Broken,
@@ -24,19 +25,18 @@ from .checks.log_store_bench import (
     _expect_log,
     _expect_missing,
     _Reader,
-    log,
-    logs,
-)
-from .checks.log_store_edges import (
     a_range_is_limited_by_index_and_bytes,
     a_refused_write_changes_nothing,
     an_entry_once_read_stays_as_it_is,
     configurations_are_found_without_a_scan,
     gaps_are_refused_or_kept,
     large_batches_are_stored_whole,
+    log,
+    log_and_values_do_not_mix,
+    logs,
+    numbers_come_back,
+    values_come_back,
 )
-from .checks.processes import NotReachable, call_elsewhere
-from .checks.stable_store import log_and_values_do_not_mix, numbers_come_back, values_come_back
 
 
 def check_log_store(

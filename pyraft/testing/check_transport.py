@@ -36,7 +36,9 @@ from ..messages import (
     TimeoutNowResponse,
 )
 from ..transport.base import Transport
-from .checks.transport_ends import (
+from .conformance.transport import (
+    SNAPSHOT_PROMISES,
+    _Later,
     a_closed_pipeline_is_closed,
     a_closed_transport_says_so,
     a_forgotten_peer_can_be_called_again,
@@ -45,7 +47,7 @@ from .checks.transport_ends import (
     close_ends_every_thread,
     close_wakes_callers,
 )
-from .checks.transport_pair import (
+from .conformance.transport_pair import (
     _PATIENCE,
     _SHORT,
     MakePair,
@@ -57,7 +59,6 @@ from .checks.transport_pair import (
     _soon,
     _Stream,
 )
-from .checks.transport_snapshots import SNAPSHOT_PROMISES, _Later
 
 
 def check_transport(make_pair: MakePair) -> None:

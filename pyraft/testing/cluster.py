@@ -27,12 +27,17 @@ from typing import Any
 
 from ..config import Config
 from ..configuration import Configuration
-from ..core.runtime.limits import Limits
-from ..core.shared.state import RaftState
+from ..core.state.node_state import RaftState
 from ..errors import ConfigError, CorruptStoreError, NotAppliedError, RaftError, TransportError
 from ..fsm import FSM
 from ..log import Log
-from .campaign.arguments import (
+from ..runtime.limits import Limits
+from .checkers.invariants import Judge
+from .checkers.linearizability import Operation, Restored, check_histories
+from .checkers.shutdown import ErrorLog
+from .conformance.common import captured_bytes
+from .faults.base import Fault, let_loose
+from .harness.arguments import (
     check_callable,
     check_cluster,
     check_command,
@@ -41,29 +46,21 @@ from .campaign.arguments import (
     check_rate,
     check_seconds,
 )
-from .campaign.recorder import Recorder
-from .checks.captured import captured_bytes
-from .faults.at_large import let_loose
-from .faults.basic import Fault
-from .judges.end_checks import EndChecks
-from .judges.histories import check_histories
-from .judges.invariants import Judge
-from .judges.linearizability import Operation
-from .judges.restored import Restored
-from .judges.violation import Violation
+from .harness.boot import boot, bootstrap
+from .harness.trace import Recorder
+from .harness.workload import CommandClient, KvClient, Outcome, Patience, submit_all
+from .liveness.final import EndChecks
+from .sim.determinism import guarded
+from .sim.disk import SimDisk
+from .sim.network import SimNetwork
+from .sim.policies import Policy
+from .sim.runtime import SimClock, SimRuntime, SimSignal
+from .sim.scheduler import Scheduler
+from .sim.server import SimServer as SimServer
+from .sim.tasks import Group, SimTask, SimulationError
+from .sim.threads import one_cpu
+from .sim.violation import Violation
 from .sim_kv import CommandRefused, KvFsm
-from .world.booting import boot, bootstrap
-from .world.error_log import ErrorLog
-from .world.misuse import guarded
-from .world.scheduler import Scheduler
-from .world.sim_clients import CommandClient, KvClient, Outcome, Patience, submit_all
-from .world.sim_disk import SimDisk
-from .world.sim_network import SimNetwork
-from .world.sim_policies import Policy
-from .world.sim_runtime import SimClock, SimRuntime, SimSignal
-from .world.sim_server import SimServer as SimServer
-from .world.tasks import Group, SimTask, SimulationError
-from .world.workers import one_cpu
 
 _SLICE = 0.01  # virtual seconds between two looks at a condition
 _CALM = 3.0  # virtual seconds in which clients go on after the faults have ended

@@ -23,15 +23,14 @@ from random import Random
 from typing import Any, TypeVar
 
 from ..config import Config
-from ..core.runtime.limits import Limits
 from ..errors import ConfigError
 from ..fsm import FSM
-from .campaign.arguments import check_fsm_factory, check_probability
-from .campaign.recorder import Recorder
+from ..runtime.limits import Limits
+from .checkers.linearizability import Operation
 from .cluster import SimCluster
-from .faults.basic import Fault
+from .faults.base import Fault
 from .faults.episodes import Episodes
-from .faults.fault_mix import (
+from .faults.profiles import (
     APART,
     EXPERIMENTS,
     KINDS,
@@ -41,11 +40,12 @@ from .faults.fault_mix import (
     draw_late,
     draw_lease_traps,
 )
-from .judges.linearizability import Operation
-from .judges.violation import Violation
+from .harness.arguments import check_fsm_factory, check_probability
+from .harness.trace import Recorder
+from .sim.policies import POLICIES, CalmPolicy, Policy, draw_policy
+from .sim.tasks import SimulationError
+from .sim.violation import Violation
 from .sim_kv import KvFsm
-from .world.sim_policies import POLICIES, CalmPolicy, Policy, draw_policy
-from .world.tasks import SimulationError
 
 _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 

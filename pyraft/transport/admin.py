@@ -21,10 +21,10 @@ from typing import Any, Protocol
 import grpc
 
 from ..configuration import Configuration
-from ..core.runtime.threads import Runtime, Signal
 from ..errors import RaftError
 from ..futures import IndexFuture, RaftFuture
 from ..log import Log, LogType
+from ..runtime.threads import Runtime, Signal
 from . import raft_admin_pb2 as pb
 from .leader_health import HEALTH_SERVICE, LeaderHealth
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, BinaryIO, Protocol
 
+from .._addresses import check_new_address, check_new_id
 from ..configuration import Configuration, Server
 from ..errors import ConfigError, RaftError, TransportError, UnsupportedProtocolError
 from ..messages import (
@@ -18,7 +19,6 @@ from ..messages import (
     Request,
     Response,
 )
-from ..names import check_new_address, check_new_id
 
 
 class IncomingRpc:

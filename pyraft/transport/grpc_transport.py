@@ -22,8 +22,8 @@ from typing import Any, BinaryIO
 
 import grpc
 
+from .._addresses import split_address
 from ..configuration import Server
-from ..core.runtime.workers import PatientWorkers
 from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ..messages import (
     AppendEntriesRequest,
@@ -35,13 +35,19 @@ from ..messages import (
     RequestVoteRequest,
     Response,
 )
-from ..names import split_address
-from ._parts.addresses import check_advertised, grpc_bind, grpc_target
-from ._parts.admission import Admission
-from ._parts.certificates import Certificates
-from ._parts.grpc_calling import GrpcPipeline, Peer, Upload
-from ._parts.grpc_options import channel_options, server_credentials, server_options
-from ._parts.grpc_serving import (
+from ..runtime.executor import PatientWorkers
+from ._grpc.client import GrpcPipeline, Peer, Upload
+from ._grpc.codec import (
+    INSTALL_SNAPSHOT,
+    METHODS,
+    PIPELINE,
+    Method,
+    decode_install_snapshot,
+    encode_install_snapshot,
+    encode_install_snapshot_response,
+)
+from ._grpc.options import channel_options, quiet_core, server_credentials, server_options
+from ._grpc.server import (
     CallerFilter,
     InboundSnapshot,
     InboundStream,
@@ -53,18 +59,11 @@ from ._parts.grpc_serving import (
     takes_early_answer,
     why_not_bound,
 )
-from ._parts.snapshot_stream import SnapshotSender
-from ._parts.wire import INSTALL_SNAPSHOT, METHODS, PIPELINE, Method
-from ._parts.wire_snapshots import (
-    decode_install_snapshot,
-    encode_install_snapshot,
-    encode_install_snapshot_response,
-)
+from ._snapshot_stream import SnapshotSender
 from .admin import AdminService
 from .base import AppendPipeline, IncomingRpc, RpcHandler
-from .grpc_log import quiet_core
-from .network import NetworkTransport
-from .tls import Tls
+from .network import Admission, NetworkTransport, check_advertised, grpc_bind, grpc_target
+from .tls import Certificates, Tls
 
 _log = logging.getLogger(__name__)
 

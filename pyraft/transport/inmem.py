@@ -20,7 +20,6 @@ from functools import partial
 from typing import BinaryIO
 
 from ..configuration import Server
-from ..core.runtime.threads import Inbox, Runtime, Task, ThreadRuntime
 from ..errors import NotDeliveredError, RaftError, TransportError
 from ..messages import (
     AnyRequest,
@@ -34,8 +33,9 @@ from ..messages import (
     Response,
     SnapshotChunk,
 )
-from ._parts.inmem_calls import InmemCall, InmemPipeline, InmemSnapshot
-from ._parts.snapshot_stream import SnapshotSender
+from ..runtime.threads import Inbox, Runtime, Task, ThreadRuntime
+from ._inmem_calls import InmemCall, InmemPipeline, InmemSnapshot
+from ._snapshot_stream import SnapshotSender
 from .base import AppendPipeline, IncomingRpc, RpcHandler, Transport
 
 _log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 import grpc
 
-from ..core.runtime.threads import Runtime
+from ..runtime.threads import Runtime
 from . import raft_admin_pb2 as pb
 
 HEALTH_SERVICE = "grpc.health.v1.Health"

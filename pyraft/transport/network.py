@@ -1,19 +1,26 @@
-"""What transports on a real network have in common: an address, peers' connections, a handler, an end."""
+"""What transports on a real network have in common: an address, peers' connections, a handler, an end.
+
+Addresses that servers are reached at.
+
+Which streams of other servers a transport has open: only so many, and one for each sender.
+"""
 
 from __future__ import annotations
 
 import logging
+import socket
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Generic, Protocol, TypeVar
 
+from .._addresses import check_callable, is_everywhere, split_address
 from ..configuration import Server
-from ..core.runtime.interpreter import refuse_patched_threads
-from ..core.runtime.threads import Runtime, ThreadRuntime
-from ..core.runtime.workers import Workers
-from ..errors import RaftError, TransportError
+from ..errors import ConfigError, RaftError, TransportError
 from ..messages import AppendEntriesRequest, InstallSnapshotRequest, InstallSnapshotResponse
-from ..names import check_callable
+from ..runtime.executor import Workers
+from ..runtime.process import refuse_patched_threads
+from ..runtime.threads import Runtime, ThreadRuntime
 from .base import IncomingRpc, RpcHandler, SnapshotSource, Transport
 
 _log = logging.getLogger(__name__)
@@ -173,3 +180,112 @@ def _answer_of(error: Exception, name: str) -> RaftError:
         return error
     _log.error("the handler failed on %s", name, exc_info=error)
     return TransportError(f"the handler failed on {name}: {error!r}")
+
+
+def check_advertised(bind: str, advertise: str | None) -> str:
+    """The address under which others reach a server that listens on ``bind``; port 0 = as bound.
+
+    Raises:
+        ConfigError: others could not call it.
+    """
+    host, _ = split_address(bind, "bind")
+    if advertise is None:
+        if is_everywhere(host):
+            raise ConfigError(
+                f"bind={bind!r} means every address of this machine and none that others could call: "
+                f"pass advertise= too, the address under which the other servers reach this one"
+            )
+        return bind
+    host, _ = split_address(advertise, "advertise")
+    if is_everywhere(host):
+        raise ConfigError(
+            f"advertise={advertise!r} is no address that others could call: use this machine's host name or IP"
+        )
+    return advertise
+
+
+_GRPC_FILES = ("unix", "unix-abstract", "vsock", "external")
+"""What grpc, asked to listen there, takes for something else than a host."""
+
+
+def grpc_target(address: str) -> str:
+    """``address`` for a grpc channel: without a scheme in front, a host called unix or dns would be taken for one."""
+    host, colon, port = address.rpartition(":")
+    if not host.isascii():
+        with suppress(UnicodeError):  # certificates and name servers know it by that name, too
+            host = host.encode("idna").decode()
+    return f"dns:///{host}{colon}{port}"
+
+
+def grpc_bind(bind: str, host: str, port: int) -> str:
+    """``bind``, which is ``host`` and ``port``, for a grpc server.
+
+    Raises:
+        OSError: no name server knows the host.
+    """
+    if not host:
+        return f"[::]:{port}"  # IPv4, too
+    if host not in _GRPC_FILES:
+        return bind
+    family, *_, found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    return f"[{found[0]}]:{port}" if family is socket.AF_INET6 else f"{found[0]}:{port}"
+
+
+class InboundStream(Protocol):
+    """A stream that another server has opened."""
+
+    def end(self) -> None:
+        """Wake everybody who waits in it, so that they leave it."""
+
+    def fail(self, error: RaftError) -> None:
+        """End it, and tell the other side why."""
+
+
+S = TypeVar("S", bound=InboundStream)
+
+
+class Admission(Generic[S]):
+    """The inbound streams of one kind, and whose they are."""
+
+    def __init__(self, runtime: Runtime, limit: int) -> None:
+        self._limit = limit
+        self._lock = runtime.lock()
+        self._senders: dict[S, str | None] = {}
+
+    def __len__(self) -> int:
+        return len(self._senders)
+
+    def __iter__(self) -> Iterator[S]:
+        return iter(list(self._senders))
+
+    def admit(self, stream: S) -> bool:
+        """Whether there is room for one more, at the price of one that has not said whose it is."""
+        nameless = None
+        with self._lock:
+            if len(self._senders) >= self._limit:
+                nameless = next((s for s, sender in self._senders.items() if sender is None), None)
+                if nameless is None:
+                    return False
+                del self._senders[nameless]
+            self._senders[stream] = None
+        if nameless is not None:
+            nameless.end()
+        return True
+
+    def name(self, stream: S, sender: str) -> None:
+        """End the stream that ``sender`` had before: it has forgotten it, or will never know."""
+        if self._senders.get(stream, sender) == sender:
+            return  # known, or ended already
+        with self._lock:
+            older = [s for s, known in self._senders.items() if known == sender and s is not stream]
+            for one in older:
+                del self._senders[one]
+            if stream in self._senders:
+                self._senders[stream] = sender
+        for one in older:
+            one.fail(TransportError(f"a newer stream of {sender} took over"))
+
+    def drop(self, stream: S) -> None:
+        """It has ended."""
+        with self._lock:
+            self._senders.pop(stream, None)

@@ -17,9 +17,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from .._addresses import split_address
 from ..configuration import Server
-from ..core.runtime.interpreter import refuse_patched_sockets
-from ..core.runtime.threads import Signal, Task
 from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ..messages import (
     AppendEntriesResponse,
@@ -30,23 +29,20 @@ from ..messages import (
     RequestVoteRequest,
     Response,
 )
-from ..names import split_address
-from ._parts.addresses import check_advertised
-from ._parts.admission import Admission
-from ._parts.certificates import Certificates
-from ._parts.msgpack_requests import encode_install_snapshot
-from ._parts.msgpack_wire import Call, call_of, encode_request
-from ._parts.snapshot_stream import SnapshotSender
-from ._parts.tcp_calling import FOR_EVER, HungUpError, NotConnectedError, Pool, TcpPipeline, Upload
-from ._parts.tcp_connection import Connection, listen
-from ._parts.tcp_serving import MAX_INBOUND_SNAPSHOTS, Inbound
-from ._parts.tls_connection import TlsConnection
+from ..runtime.process import refuse_patched_sockets
+from ..runtime.threads import Signal, Task
+from ._snapshot_stream import SnapshotSender
+from ._tcp.client import FOR_EVER, HungUpError, NotConnectedError, Pool, TcpPipeline, Upload
+from ._tcp.codec import Call, call_of, encode_request
+from ._tcp.connection import Connection, TlsConnection, listen
+from ._tcp.requests import encode_install_snapshot
+from ._tcp.server import MAX_INBOUND_SNAPSHOTS, Inbound
 from .base import AppendPipeline, RpcHandler
-from .network import CLOSE_SECONDS, NetworkTransport
-from .tls import Tls, contexts
+from .network import CLOSE_SECONDS, Admission, NetworkTransport, check_advertised
+from .tls import Certificates, Tls, contexts
 
 if TYPE_CHECKING:
-    from ._parts.tcp_serving import Body
+    from ._tcp.server import Body
 
 _log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import pytest
 
 from pyraft.cli import main
 from pyraft.cli.cluster import Cluster, token_of
-from pyraft.cli.ending import End
+from pyraft.cli.exit_codes import End
 from pyraft.cli.main import make_parser
 from pyraft.configuration import Configuration
 from pyraft.snapshots.backup_file import save_backup

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from pyraft.cli import main, serving
+from pyraft.cli import main, serve
 from pyraft.cli.main import make_parser
 from tests.integration.clusters import PATIENCE, eventually
 from tests.ports import free_ports
@@ -91,7 +91,7 @@ class Day(Night):
             options = make_parser().parse_args(shlex.split(self.here(line))[1:])
             if options.id in self.servers:
                 self.end(options.id)
-            server = self.servers[options.id] = serving._open(options)
+            server = self.servers[options.id] = serve._open(options)
             server.start()
 
     def end(self, id):

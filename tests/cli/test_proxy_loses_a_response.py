@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from pyraft.cli import main
-from pyraft.server import connections
+from pyraft.server.http import protocol
 from tests.server.clusters import ask, running
 
 STATUSES = [200, 202, 302, 307, 400, 401, 403, 404, 405, 408, 409, 410, 412, 413, 421, 422, 429, 499]
@@ -151,7 +151,7 @@ def test_a_write_to_an_old_server_is_not_repeated_either(proxy, status):
 
 
 def test_a_server_with_too_many_connections_proves_that_it_rejected_the_write(server, monkeypatch, capsys):
-    monkeypatch.setattr(connections, "MOST_CONNECTIONS", 0)
+    monkeypatch.setattr(protocol, "MOST_CONNECTIONS", 0)
     assert main(["add", "never", "--servers", server.clients, "--timeout", "0.3"]) == 3
     assert "too many connections" in capsys.readouterr().err
 

@@ -13,10 +13,9 @@ from itertools import chain
 import pytest
 
 from pyraft import Config
-from pyraft.cli.ending import USAGE, End
+from pyraft.cli.exit_codes import USAGE, End
 from pyraft.cli.main import make_parser
-from pyraft.cli.serving import _Lines, _open, _warn_alone, _warn_root, members_of
-from pyraft.cli.settings import config_of
+from pyraft.cli.serve import _Lines, _open, _warn_alone, _warn_root, config_of, members_of
 from pyraft.configuration import Configuration
 from tests.terminals import in_terminal
 

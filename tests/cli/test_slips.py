@@ -11,9 +11,9 @@ import tempfile
 import pytest
 
 from pyraft import Client, NotAppliedError
-from pyraft.cli import main, serving
+from pyraft.cli import main, serve
 from pyraft.cli.main import make_parser
-from pyraft.cli.temporary import find_place
+from pyraft.cli.process import find_place
 from pyraft.server import Rights
 from tests.certificates import make_tls
 from tests.ports import free_ports
@@ -183,5 +183,5 @@ def test_a_container_whose_own_files_are_read_only_has_tls_all_the_same(tmp_path
         tempfile.gettempdir()
     find_place(str(tmp_path / "n1"))
     assert tempfile.gettempdir() == str(tmp_path / "n1")
-    serving._open(make_parser().parse_args([*command, "--advertise", "127.0.0.1:7000", *tls])).stop()
+    serve._open(make_parser().parse_args([*command, "--advertise", "127.0.0.1:7000", *tls])).stop()
     assert not list((tmp_path / "n1").glob("pyraft-tls-*"))

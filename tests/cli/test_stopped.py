@@ -18,7 +18,7 @@ import pytest
 from pyraft import FSM, Config, Configuration, Log, LogType, Raft, bootstrap_cluster
 from pyraft.cli import main
 from pyraft.logstore import LMDBStore
-from pyraft.logstore.stopped import StoppedStore
+from pyraft.logstore.offline import StoppedStore
 from pyraft.server import Server
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.store import commands, extensions

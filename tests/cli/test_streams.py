@@ -12,8 +12,7 @@ from argparse import Namespace
 import pytest
 
 from pyraft.cli import main
-from pyraft.cli.asking import confirm
-from pyraft.cli.streams import tell
+from pyraft.cli.output import confirm, tell
 from pyraft.config import LARGEST_MESSAGE_BYTES
 from tests.cli.test_asking import proxy
 from tests.client.test_failures import Mock

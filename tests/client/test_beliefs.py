@@ -24,13 +24,13 @@ from pyraft import (
     SessionEndedError,
     query,
 )
-from pyraft.client import servers
-from pyraft.client.core import ClientRuntime
-from pyraft.client.hold import Lent
-from pyraft.client.wire import Reply, Wire
+from pyraft.client.context import ClientRuntime
+from pyraft.client.http import endpoints
+from pyraft.client.http.transport import Reply, Wire
+from pyraft.client.recipes.grants import Lent
 from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.store import commands
-from pyraft.store.packing import pack
+from pyraft.store.codec import pack
 from tests.client.test_failures import Mock, commands_sent, opened
 from tests.integration.clusters import PATIENCE, eventually
 from tests.threads import in_thread
@@ -213,7 +213,7 @@ def test_who_waits_for_the_loss_of_a_lock_hears_of_it_soon_after_his_machine_wok
 
 def test_a_mapping_is_there_in_time_though_the_first_server_stands_still(monkeypatch):
     """Its system takes connections for it."""
-    monkeypatch.setattr("pyraft.client.wire._BEGIN_SECONDS", 0.2)
+    monkeypatch.setattr("pyraft.client.http.transport._BEGIN_SECONDS", 0.2)
     told = b'data: {"index": 7, "whole": true, "puts": [], "deletes": [], "more": false}\n\n'
     frozen, well = Mock(lambda *_: None), Mock(lambda *_: (200, told))
     with frozen.running() as first, well.running() as second, Client([first, second], follow=False) as client:
@@ -375,7 +375,7 @@ def test_who_waits_in_line_gives_up_in_time_where_there_is_no_thread_to_be_had_f
     def refuse(_):
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr("pyraft.client.loans.News.start", refuse)
+    monkeypatch.setattr("pyraft.client.recipes.grants.News.start", refuse)
     in_line = 200, pack([1, 9, [pack([0, [9, 0, b"", 0]])]])
     mock = Mock(lambda method, path, body: in_line if body else opened(method, path, body))
     with mock.running() as place, Client(place, follow=False) as client, pytest.raises(LockTimeoutError):
@@ -530,7 +530,7 @@ class Silent(Down):
 
 def test_one_that_is_silent_leaves_time_for_the_others(monkeypatch):
     """However long the trouble was: in the session's life, and before the end of a read."""
-    monkeypatch.setattr(servers, "_SLOW_SECONDS", 0.0)  # as if each had used up its time
+    monkeypatch.setattr(endpoints, "_SLOW_SECONDS", 0.0)  # as if each had used up its time
     wire = Silent()
     with Client.over(lambda: wire, ClientRuntime(), timeout=9.0, ttl=TTL) as client:
         client.get("x").result()

@@ -8,8 +8,9 @@ from math import inf
 import pytest
 
 from pyraft import Client
-from pyraft.server import Server, watching
-from pyraft.store.packing import pack
+from pyraft.server import Server
+from pyraft.server.http import watch as watching
+from pyraft.store.codec import pack
 from tests.integration.clusters import PATIENCE, config, eventually
 from tests.ports import free_ports
 from tests.server.clusters import ask, running

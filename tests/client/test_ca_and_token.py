@@ -8,11 +8,11 @@ import ssl
 import pytest
 
 from pyraft import Client, ConfigError, RaftError
-from pyraft.client.certificates import Contexts
-from pyraft.core.runtime.threads import ThreadRuntime
+from pyraft.client.http.transport import Contexts
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.server import Rights, Server
 from pyraft.transport import GrpcTransport, TcpTransport, Tls
-from pyraft.transport._parts import certificates
+from pyraft.transport import tls as certificates
 from tests.authorities import Authority
 from tests.integration.clusters import PATIENCE
 from tests.server.clusters import running

@@ -16,7 +16,7 @@ from pyraft import (
     SessionEndedError,
     StateFullError,
 )
-from pyraft.store.packing import pack, unpack
+from pyraft.store.codec import pack, unpack
 from tests.integration.clusters import PATIENCE, eventually
 from tests.server.test_processes import servers  # noqa: F401  (a fixture)
 

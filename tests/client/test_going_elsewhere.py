@@ -9,11 +9,11 @@ import threading
 import pytest
 
 from pyraft import Client, Store
-from pyraft.client import following
-from pyraft.client.core import ClientRuntime
-from pyraft.client.servers import Pace, Servers
-from pyraft.client.wire import Place
-from pyraft.store.packing import pack
+from pyraft.client.context import ClientRuntime
+from pyraft.client.http import events
+from pyraft.client.http.endpoints import Pace, Servers
+from pyraft.client.http.transport import Place
+from pyraft.store.codec import pack
 from tests.client.test_failures import Mock, commands_sent, opened
 from tests.integration.clusters import PATIENCE, eventually
 from tests.server.clusters import running
@@ -28,7 +28,7 @@ EVENT = {
 
 
 def test_a_watch_that_falls_silent_goes_on_at_another_member(monkeypatch):
-    monkeypatch.setattr(following, "_SILENCE", 0.3)
+    monkeypatch.setattr(events, "_SILENCE", 0.3)
     silent = Mock(lambda *request: None)
     speaking = Mock(lambda *request: (200, b"id: 7\ndata: " + json.dumps(EVENT).encode() + b"\n"))
     with silent.running() as one, speaking.running() as two, Client([one, two], follow=False) as client:

@@ -7,11 +7,11 @@ import pytest
 from pyraft import Client, NotAppliedError
 from pyraft.cli import main
 from pyraft.cli.cluster import tls_contexts
-from pyraft.cli.ending import End
+from pyraft.cli.exit_codes import End
 from pyraft.cli.main import make_parser
-from pyraft.server import renewal
+from pyraft.server import reload
 from pyraft.transport import Tls
-from pyraft.transport._parts import certificates
+from pyraft.transport import tls as certificates
 from tests.certificates import make_tls
 from tests.integration.clusters import PATIENCE, eventually
 from tests.server.clusters import running
@@ -22,7 +22,7 @@ FILES = ("cert.pem", "key.pem", "ca.pem")
 @pytest.fixture
 def homes(tmp_path, monkeypatch):
     """Certificates of two authorities, and a function that puts one of them into ``live``."""
-    monkeypatch.setattr(renewal, "_LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.1)
     monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.1)
     for name in ("first", "second", "live"):
         (tmp_path / name).mkdir()

@@ -9,7 +9,7 @@ import pytest
 
 from pyraft import Client, ConfigError, NotAppliedError, ReadTimeoutError
 from pyraft.server import Rights
-from pyraft.store.packing import pack
+from pyraft.store.codec import pack
 from tests.client.test_failures import Mock, commands_sent, opened
 from tests.integration.clusters import PATIENCE, eventually
 from tests.ports import free_ports
@@ -86,7 +86,7 @@ def test_who_is_refused_while_another_member_is_away_hears_of_both():
 
 
 def test_a_refusal_stands_once_the_others_stay_away(monkeypatch):
-    monkeypatch.setattr("pyraft.client.refusals._HOPE_SECONDS", 0.2)
+    monkeypatch.setattr("pyraft.client.http.retry._HOPE_SECONDS", 0.2)
     nobody = f"127.0.0.1:{free_ports(1)[0]}"
     refusing = Mock(lambda *request: (401, b'{"error": "a stranger"}'))
     with refusing.running() as place, Client([place, nobody], timeout=PATIENCE * 2) as client:

@@ -7,8 +7,9 @@ from contextlib import ExitStack
 import pytest
 
 from pyraft import Client, LockTimeoutError
-from pyraft.client import servers as known
-from pyraft.server import Server, watching
+from pyraft.client.http import endpoints as known
+from pyraft.server import Server
+from pyraft.server.http import watch as watching
 from tests.integration.clusters import PATIENCE, config, eventually
 from tests.ports import free_ports
 from tests.server.clusters import running

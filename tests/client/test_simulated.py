@@ -20,15 +20,15 @@ from pyraft import (
     RaftError,
     SessionEndedError,
 )
-from pyraft.client.wire import Reply, TooLateError, Wire
+from pyraft.client.http.transport import Reply, TooLateError, Wire
 from pyraft.errors import NotDeliveredError, ReadTimeoutError, TransportError
 from pyraft.server import Gateway
 from pyraft.store import Sessions, Store
-from pyraft.store.packing import pack, unpack
+from pyraft.store.codec import pack, unpack
 from pyraft.testing import Operation, SimCluster, check_linearizable
 from pyraft.testing import faults as f
-from pyraft.testing.world.sim_runtime import SimRuntime
-from pyraft.testing.world.tasks import Group
+from pyraft.testing.sim.runtime import SimRuntime
+from pyraft.testing.sim.tasks import Group
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 STATUS = [

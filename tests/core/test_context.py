@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft.core.rules.election import LogPosition
-from pyraft.core.shared.events import ConfigReloaded
+from pyraft.core.state.events import ConfigReloaded
 from pyraft.errors import RaftError
 from pyraft.futures import RaftFuture
 from tests.nodes import server

@@ -1,7 +1,7 @@
 """What a start warns of: the settings, and what the directory says."""
 
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.rules.contradictions import contradictions
+from pyraft.core.state.problems import contradictions
 
 KNOWN = Configuration.of_voters({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
 

@@ -6,7 +6,7 @@ import pytest
 
 from pyraft.core.rpc_handlers import on_request_pre_vote, on_request_vote
 from pyraft.core.rules.election import LogPosition
-from pyraft.core.rules.lineage import Lineage, Mark, encode_lineage
+from pyraft.core.rules.log_checksum import Lineage, Mark, encode_lineage
 from pyraft.log import Log, LogType
 from pyraft.transport.base import IncomingRpc
 from tests.logs import entries, node_log, terms

@@ -13,8 +13,9 @@ import pytest
 
 import pyraft
 from pyraft import StorageError
-from pyraft.core.runtime import disk, mounts
 from pyraft.logstore import LMDBStore
+from pyraft.runtime import fs
+from pyraft.runtime import fs as mounts
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ def mac(monkeypatch):
 def test_on_a_mac_files_and_directories_are_flushed_to_the_platter(mac, monkeypatch, tmp_path):
     monkeypatch.setattr(os, "fsync", None)  # which only hands the bytes to the disk there
 
-    disk.write_durably(tmp_path / "file", b"content")
+    fs.write_durably(tmp_path / "file", b"content")
 
     assert [what for _, what in mac] == [51, 51]  # the file, and the directory that names it
 
@@ -48,9 +49,9 @@ def test_a_disk_that_knows_no_full_flush_gets_the_other_and_one_that_fails_is_an
 
     if is_refused:
         with pytest.raises(OSError, match="Input/output"):
-            disk.sync_file(7)
+            fs.sync_file(7)
     else:
-        disk.sync_file(7)
+        fs.sync_file(7)
     assert synced == ([] if is_refused else [7])
 
 
@@ -121,7 +122,7 @@ REMEDIES = {
 
 @pytest.mark.parametrize(("code", "remedy"), REMEDIES.items())
 def test_an_error_of_the_disk_names_the_place_and_what_to_do(code, remedy):
-    with pytest.raises(StorageError) as caught, disk.disk_errors("cannot open /srv/n1"):
+    with pytest.raises(StorageError) as caught, fs.disk_errors("cannot open /srv/n1"):
         raise OSError(code, os.strerror(code))
 
     text = str(caught.value)

@@ -3,8 +3,8 @@
 import pytest
 
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.roles.arrival import Arrival
-from pyraft.core.rules.first_members import cluster_exists, difference, disagreement, in_order, is_outsider
+from pyraft.core.roles.discovery import Arrival
+from pyraft.core.rules.bootstrap import cluster_exists, difference, disagreement, in_order, is_outsider
 from pyraft.core.rules.membership import Standing
 from tests.nodes import server
 

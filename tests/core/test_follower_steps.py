@@ -13,18 +13,18 @@ from pyraft import (
     TransportError,
 )
 from pyraft.configuration import Server, Suffrage, encode_configuration
-from pyraft.core.installing import SnapshotStep
+from pyraft.core.install_snapshot import SnapshotStep
 from pyraft.core.roles.base import accept_timeout_now, answer
 from pyraft.core.roles.follower import Follower, begin_cluster
 from pyraft.core.rpc_handlers import on_append_entries
 from pyraft.core.rules.election import Ballot, Newborn
-from pyraft.core.runtime.limits import Limits
-from pyraft.core.runtime.threads import Runtime
-from pyraft.core.shared.events import StopRequested
-from pyraft.core.shared.state import NodeState, load_ballot
+from pyraft.core.state.events import StopRequested
+from pyraft.core.state.node_state import NodeState, load_ballot
 from pyraft.log import Log, LogType
 from pyraft.messages import InstallSnapshotRequest, RpcHeader, TimeoutNowRequest
 from pyraft.raft import bootstrap_cluster, has_existing_state
+from pyraft.runtime.limits import Limits
+from pyraft.runtime.threads import Runtime
 from pyraft.snapshots import DiscardSnapshotStore
 from pyraft.snapshots.base import SnapshotMeta
 from pyraft.transport.base import IncomingRpc

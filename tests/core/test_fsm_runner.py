@@ -11,10 +11,8 @@ import pytest
 
 from pyraft import BatchingFSM, ConfigurationStore
 from pyraft.configuration import encode_configuration
+from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.rules.election import LogPosition
-from pyraft.core.runtime.threads import ThreadRuntime
-from pyraft.core.runtime.waiting import Waiters
-from pyraft.core.threads.fsm_runner import FsmRunner
 from pyraft.errors import (
     CorruptStoreError,
     FSMFailedError,
@@ -26,6 +24,8 @@ from pyraft.errors import (
 )
 from pyraft.futures import ApplyFuture, IndexFuture
 from pyraft.log import Log, LogType
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.runtime.waiters import Waiters
 from pyraft.snapshots.base import SnapshotMeta
 from tests.compiled_core import replaces_a_part
 from tests.logs import entries, indexes, node_log

@@ -13,10 +13,10 @@ from contextlib import closing
 
 import pytest
 
-from pyraft.core.runtime.loop_alarms import alarm_of
-from pyraft.core.runtime.threads import ThreadRuntime
 from pyraft.errors import ConfigError, LeadershipLostError, WouldDeadlockError
 from pyraft.futures import ApplyFuture, IndexFuture, RaftFuture, ShutdownFuture
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.runtime.waiters import alarm_of
 from tests.nodes import PATIENCE, eventually
 from tests.threads import in_thread, on_pyraft_thread
 

@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from pyraft import FSM, ConfigError, Raft
-from pyraft.core.runtime import interpreter
+from pyraft.runtime import process
 from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
 
 
@@ -82,12 +82,12 @@ of_gevent.__module__ = "gevent.thread"
 
 
 def test_what_took_a_functions_place_is_known_by_its_home():
-    assert interpreter.replaced_by(threading.Lock, of_gevent) == "gevent"
-    assert interpreter.replaced_by(threading.Lock, threading.Thread, object()) is None
+    assert process.replaced_by(threading.Lock, of_gevent) == "gevent"
+    assert process.replaced_by(threading.Lock, threading.Thread, object()) is None
 
 
 def test_patched_threads_are_refused_without_gevent_being_there(monkeypatch, tmp_path):
-    monkeypatch.setattr(interpreter._thread, "start_new_thread", of_gevent)
+    monkeypatch.setattr(process._thread, "start_new_thread", of_gevent)
 
     for attempt in (
         lambda: Raft.open(tmp_path / "n1", id="n1", fsm=None, address="127.0.0.1:0"),
@@ -100,7 +100,7 @@ def test_patched_threads_are_refused_without_gevent_being_there(monkeypatch, tmp
 
 
 def test_patched_sockets_are_refused_by_the_transport_that_needs_real_ones(monkeypatch):
-    monkeypatch.setattr(interpreter.select, "select", of_gevent)
+    monkeypatch.setattr(process.select, "select", of_gevent)
 
     with pytest.raises(ConfigError, match="gevent has replaced Python's sockets"):
         TcpTransport("127.0.0.1:0")

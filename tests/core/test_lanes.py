@@ -8,9 +8,9 @@ from functools import partial
 
 import pytest
 
-from pyraft.core.runtime.lanes import _STAYS_WIDE_FOR, _STUCK_AFTER, WIDTH, Lanes
-from pyraft.core.runtime.threads import CallerSignal, ThreadRuntime
 from pyraft.futures import ApplyFuture, RaftFuture
+from pyraft.runtime.threads import CallerSignal, ThreadRuntime
+from pyraft.runtime.wakeups import _STAYS_WIDE_FOR, _STUCK_AFTER, WIDTH, Lanes
 from tests.interrupting import interrupted_at_each_line
 from tests.nodes import PATIENCE, eventually
 from tests.threads import in_thread
@@ -534,8 +534,8 @@ def test_the_programs_main_thread_is_in_no_lane():
 
 @pytest.mark.parametrize("is_command", [True, False])
 def test_a_runtime_finds_lost_lanes_again(monkeypatch, is_command):
-    monkeypatch.setattr("pyraft.core.runtime.lanes._STUCK_AFTER", 0.0)
-    monkeypatch.setattr("pyraft.core.runtime.threads._LOOKS_APART", 0.0)
+    monkeypatch.setattr("pyraft.runtime.wakeups._STUCK_AFTER", 0.0)
+    monkeypatch.setattr("pyraft.runtime.threads._LOOKS_APART", 0.0)
     runtime = ThreadRuntime()
     made = []
     in_thread(lambda: made.append(runtime.caller_signal(is_command)))()

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from pyraft.core.leader.append import LONGEST_WAIT_FOR_CALLERS
+from pyraft.core.leader.leader import Leader
 from pyraft.core.roles.base import RoleName
-from pyraft.core.roles.callers_wait import LONGEST_WAIT_FOR_CALLERS
 from pyraft.core.roles.follower import Follower
-from pyraft.core.roles.leader import Leader
-from pyraft.core.runtime.threads import CallerSignal
-from pyraft.core.shared.events import ProposalsWaiting, StopRequested, TransferRequested
+from pyraft.core.state.events import ProposalsWaiting, StopRequested, TransferRequested
 from pyraft.errors import RaftError
 from pyraft.futures import ApplyFuture, RaftFuture
 from pyraft.log import LogType
+from pyraft.runtime.threads import CallerSignal
 from tests.compiled_core import replaces_a_part
 from tests.nodes import PATIENCE, eventually, server, stage
 from tests.threads import in_thread

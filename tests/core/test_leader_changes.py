@@ -4,8 +4,8 @@ import pytest
 
 from pyraft import Configuration
 from pyraft.configuration import Server, Suffrage
-from pyraft.core.rules.reconfiguration import Change
-from pyraft.core.shared.events import RestoreAsked, RestoreEnded, TransferAnswered
+from pyraft.core.rules.membership import Change
+from pyraft.core.state.events import RestoreAsked, RestoreEnded, TransferAnswered
 from pyraft.errors import (
     ConfigError,
     EnqueueTimeoutError,

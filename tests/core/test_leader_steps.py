@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from pyraft import LeadershipLostError, LogType, NotLeaderError, RaftState, TransportError
+from pyraft.core.leader.leader import Leader
 from pyraft.core.roles.base import RoleName
-from pyraft.core.roles.leader import Leader
-from pyraft.core.shared.events import StopRequested
+from pyraft.core.state.events import StopRequested
 from pyraft.messages import (
     AppendEntriesRequest,
     RequestVoteRequest,

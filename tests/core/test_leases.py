@@ -11,15 +11,14 @@ import pytest
 
 from pyraft import Config, Configuration, Suffrage
 from pyraft.configuration import Server
-from pyraft.core.leases import has_lease, index_by_lease, leads_by_lease
+from pyraft.core.apply.staged_restore import Trial
+from pyraft.core.read_lease import has_lease, index_by_lease, leads_by_lease
+from pyraft.core.replication.heartbeat import Heartbeat
 from pyraft.core.rpc_handlers import on_request_vote
-from pyraft.core.rules.leases import lease_ends, lease_seconds
-from pyraft.core.rules.membership import Configurations
-from pyraft.core.rules.reconfiguration import Change
-from pyraft.core.shared.events import RestoreAsked
-from pyraft.core.shared.promise import Promise
-from pyraft.core.threads.heartbeat import Heartbeat
-from pyraft.core.threads.trials import Trial
+from pyraft.core.rules.membership import Change, Configurations
+from pyraft.core.rules.read_lease import lease_ends, lease_seconds
+from pyraft.core.state.events import RestoreAsked
+from pyraft.core.state.lease_grant import Promise
 from pyraft.errors import TransportError
 from pyraft.futures import RaftFuture
 from pyraft.messages import ASKS_FOR_LEASE, GIVES_LEASE_BACK, AppendEntriesResponse, RpcHeader

@@ -8,14 +8,14 @@ import pytest
 
 from pyraft.configuration import Configuration, Server, encode_configuration
 from pyraft.core.rules.election import START_OF_LOG, LogPosition
-from pyraft.core.rules.lineage import Mark, add_to_checksum, contradiction, decode_lineage
-from pyraft.core.runtime.compiled import is_compiled
-from pyraft.core.runtime.limits import Limits
-from pyraft.core.shared.node_log import NodeLog
-from pyraft.core.shared.running_checksum import RunningChecksum
-from pyraft.core.shared.state import NodeState
+from pyraft.core.rules.log_checksum import Mark, add_to_checksum, contradiction, decode_lineage
+from pyraft.core.state.log_checksum import RunningChecksum
+from pyraft.core.state.node_log import NodeLog
+from pyraft.core.state.node_state import NodeState
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
+from pyraft.runtime.compiled import is_compiled
+from pyraft.runtime.limits import Limits
 from tests.logs import entries
 
 TERMS = "1" * 50 + "2" * 90 + "3" * 60 + "4" * 120
@@ -186,8 +186,8 @@ def test_an_empty_log_has_nothing_to_say():
 
 
 def test_a_long_log_is_not_read_from_its_beginning_at_every_start(monkeypatch):
-    monkeypatch.setattr("pyraft.core.shared.node_log.REMEMBER_EVERY", 100)
-    monkeypatch.setattr("pyraft.core.shared.state.REMEMBER_EVERY", 100)
+    monkeypatch.setattr("pyraft.core.state.node_log.REMEMBER_EVERY", 100)
+    monkeypatch.setattr("pyraft.core.state.node_state.REMEMBER_EVERY", 100)
     logs, store = entries(TERMS), InmemStore()
     state = NodeState("n1", store, store)
     for first in range(0, 320, 10):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyraft.core.shared.log_sizes import LogSizes
+from pyraft.core.state.log_sizes import LogSizes
 from pyraft.errors import StorageError
 from pyraft.log import Log
 

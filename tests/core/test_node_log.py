@@ -3,11 +3,11 @@
 import pytest
 
 from pyraft.core.rules.election import LogPosition
-from pyraft.core.runtime.limits import Limits
-from pyraft.core.shared import node_log as node_log_module
-from pyraft.core.shared.node_log import NodeLog
+from pyraft.core.state import node_log as node_log_module
+from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import CorruptStoreError, LogNotFoundError, StorageError
 from pyraft.logstore import InmemStore
+from pyraft.runtime.limits import Limits
 from tests.compiled_core import replaces_a_part
 from tests.logs import entries, indexes, node_log, stored, terms
 from tests.threads import in_thread

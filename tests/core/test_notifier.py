@@ -2,10 +2,10 @@
 
 import threading
 
-from pyraft.core.runtime.threads import ThreadRuntime
-from pyraft.core.threads.notifier import Notifier
+from pyraft.core.notifier import Notifier
 from pyraft.errors import NotLeaderError
 from pyraft.futures import RaftFuture
+from pyraft.runtime.threads import ThreadRuntime
 from tests.nodes import PATIENCE
 
 RUNTIME = ThreadRuntime()

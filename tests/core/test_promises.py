@@ -9,11 +9,11 @@ import pytest
 
 from pyraft import Config, StorageError
 from pyraft.core.context import NodeContext
-from pyraft.core.promising import begin_electing, end_electing, promise_for
+from pyraft.core.read_lease import begin_electing, end_electing, promise_for
 from pyraft.core.roles.base import accept_timeout_now
 from pyraft.core.roles.candidate import Candidate
 from pyraft.core.rpc_handlers import answer_heartbeat, on_append_entries, on_request_pre_vote, on_request_vote
-from pyraft.core.shared.state import encode_ballot, load_ballot
+from pyraft.core.state.node_state import encode_ballot, load_ballot
 from pyraft.messages import (
     ASKS_FOR_LEASE,
     GIVES_LEASE_BACK,

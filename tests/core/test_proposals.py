@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyraft.core.runtime.threads import NotifyChannel, ThreadRuntime
-from pyraft.core.shared.events import ProposalsWaiting
-from pyraft.core.shared.proposals import ProposalQueue, _size_of
+from pyraft.core.state.events import ProposalsWaiting
+from pyraft.core.state.proposals import ProposalQueue, _size_of
 from pyraft.errors import EnqueueTimeoutError, NotLeaderError
 from pyraft.futures import ApplyFuture
 from pyraft.log import LogType
+from pyraft.runtime.threads import NotifyChannel, ThreadRuntime
 from tests.nodes import PATIENCE, eventually
 from tests.threads import in_thread, on_pyraft_thread
 

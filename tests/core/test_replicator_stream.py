@@ -9,16 +9,16 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.configuration import Configuration, Server
+from pyraft.core.replication.replicator import Replicator
 from pyraft.core.rules.election import LogPosition
-from pyraft.core.runtime.threads import ThreadRuntime
-from pyraft.core.shared.events import PeerMatched
-from pyraft.core.shared.leadership import Leadership, Session
-from pyraft.core.shared.node_log import NodeLog
-from pyraft.core.threads.replicator import Replicator
+from pyraft.core.state.events import PeerMatched
+from pyraft.core.state.leadership import Leadership, Session
+from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import TransportError
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
 from pyraft.messages import AppendEntriesResponse, InstallSnapshotResponse, RpcHeader
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.snapshots import SnapshotMeta
 from tests.logs import entries, node_log
 from tests.nodes import PATIENCE, ClockRuntime, eventually

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from pyraft.core.runtime.fork_guard import ForkGuard
-from pyraft.core.runtime.threads import NotifyChannel, ThreadInbox, ThreadRuntime, ThreadSignal
 from pyraft.errors import ForkedProcessError
+from pyraft.runtime.process import ForkGuard
+from pyraft.runtime.threads import NotifyChannel, ThreadInbox, ThreadRuntime, ThreadSignal
 from tests.nodes import PATIENCE
 from tests.threads import in_thread, on_pyraft_thread
 
@@ -426,7 +426,7 @@ def test_a_server_is_refused_in_a_forked_child(monkeypatch):
     guard = ForkGuard()
     guard.check("server n1")
 
-    monkeypatch.setattr("pyraft.core.runtime.fork_guard._forks", 1_000_000)
+    monkeypatch.setattr("pyraft.runtime.process._forks", 1_000_000)
 
     with pytest.raises(ForkedProcessError, match="server n1"):
         guard.check("server n1")

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 from pyraft.config import Config
 from pyraft.configuration import Configuration, Server
-from pyraft.core.shared.leadership import Leadership, Session
-from pyraft.core.threads.snapshot_sending import SnapshotSender
+from pyraft.core.replication.snapshot_sender import SnapshotSender
+from pyraft.core.state.leadership import Leadership, Session
 from pyraft.messages import InstallSnapshotResponse, RpcHeader
 from pyraft.snapshots import SnapshotMeta
 from tests.logs import node_log

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from pyraft.configuration import encode_configuration
 from pyraft.core.rules.election import Ballot, LogPosition, Newborn
-from pyraft.core.shared.state import BALLOT_KEY, NodeState, encode_ballot, load_ballot
+from pyraft.core.state.node_state import BALLOT_KEY, NodeState, encode_ballot, load_ballot
 from pyraft.errors import CorruptStoreError, StorageError
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from pyraft.core.runtime.threads import ThreadRuntime
-from pyraft.core.runtime.waiting import Waiters
 from pyraft.errors import WouldDeadlockError
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.runtime.waiters import Waiters
 from tests.nodes import PATIENCE, eventually
 from tests.threads import in_thread, on_pyraft_thread
 

@@ -6,8 +6,8 @@ from queue import SimpleQueue
 
 import pytest
 
-from pyraft.core.runtime.threads import ThreadRuntime
-from pyraft.core.runtime.workers import PatientWorkers, Workers
+from pyraft.runtime.executor import PatientWorkers, Workers
+from pyraft.runtime.threads import ThreadRuntime
 
 
 class Limited(ThreadRuntime):

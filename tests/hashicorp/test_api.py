@@ -24,7 +24,8 @@ from pyraft.core.rpc_handlers import answer_request, on_append_entries, on_reque
 from pyraft.logstore import InmemStore, LogCache
 from pyraft.messages import AppendEntriesRequest, InstallSnapshotRequest, RpcHeader
 from pyraft.snapshots import InmemSnapshotStore
-from pyraft.transport._parts import wire_entries, wire_snapshots
+from pyraft.transport._grpc import codec as grpc_codec
+from pyraft.transport._grpc import entries as grpc_entries
 from tests.integration.clusters import ALONE, PATIENCE, Cluster, Gated, Recorder, alone, config, eventually
 from tests.logs import entries
 from tests.nodes import append_request, pre_vote_request, server, stage, vote_request
@@ -296,12 +297,12 @@ def test_row_44_the_leader_is_named_by_the_header_or_by_the_deprecated_field(hea
     from pyraft.transport import raft_transport_pb2 as pb
 
     message = pb.AppendEntriesRequest.FromString(
-        wire_entries.encode_append_entries(AppendEntriesRequest(header, 3))
+        grpc_entries.encode_append_entries(AppendEntriesRequest(header, 3))
     )
     message.leader = leader
     node = server("1", term=3)
 
-    answer = on_append_entries(node, wire_entries.decode_append_entries(message.SerializeToString()))
+    answer = on_append_entries(node, grpc_entries.decode_append_entries(message.SerializeToString()))
 
     assert answer.success
     assert node.state.leader == ("s2", "s2")
@@ -376,7 +377,7 @@ def test_row_51_every_server_knows_the_leaders_id_and_address(trio):
 
 
 def test_row_66_the_configuration_of_a_running_server_is_what_its_stores_hold(trio):
-    from pyraft.core.shared.state import NodeState
+    from pyraft.core.state.node_state import NodeState
 
     leader = trio.leader()
     live = leader.raft.get_configuration()
@@ -411,12 +412,12 @@ def test_row_71_a_snapshot_of_the_oldest_version_with_bad_peers_is_refused():
     from pyraft.transport import raft_transport_pb2 as pb
 
     request = InstallSnapshotRequest(RpcHeader("s2", "s2"), 1, 1, 1, Configuration(), 1, 0)
-    message = pb.InstallSnapshotRequest.FromString(wire_snapshots.encode_install_snapshot(request))
+    message = pb.InstallSnapshotRequest.FromString(grpc_codec.encode_install_snapshot(request))
     message.snapshot_version = 0
     message.peers = b"\x01bad"
 
     with pytest.raises(TransportError, match="failed to decode peers"):
-        wire_snapshots.decode_install_snapshot(message.SerializeToString())
+        grpc_codec.decode_install_snapshot(message.SerializeToString())
 
 
 def test_row_72_a_removed_server_gets_no_vote_and_its_term_is_not_adopted():
@@ -429,7 +430,7 @@ def test_row_72_a_removed_server_gets_no_vote_and_its_term_is_not_adopted():
 
 def test_row_73_a_nonvoter_with_a_later_term_is_taken_in_and_does_not_lead(trio):
     from pyraft.core.rules.election import Ballot
-    from pyraft.core.shared.state import BALLOT_KEY, encode_ballot
+    from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
 
     new = trio._enrol("n4", joins=True)
     new.store = InmemStore()

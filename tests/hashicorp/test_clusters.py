@@ -17,8 +17,8 @@ from pyraft import (
     Server,
     Suffrage,
 )
-from pyraft.core.roles.leader import Leader
-from pyraft.core.shared.events import PeerMatched, TransferRequested
+from pyraft.core.leader.leader import Leader
+from pyraft.core.state.events import PeerMatched, TransferRequested
 from pyraft.futures import RaftFuture
 from pyraft.logstore import InmemStore
 from pyraft.messages import (
@@ -35,7 +35,8 @@ from pyraft.messages import (
     TimeoutNowResponse,
 )
 from pyraft.snapshots import InmemSnapshotStore
-from pyraft.transport._parts import wire, wire_snapshots
+from pyraft.transport._grpc import codec as grpc_codec
+from pyraft.transport._grpc import codec as wire_snapshots
 from tests.integration.clusters import PATIENCE, Cluster, config, eventually
 from tests.nodes import server
 
@@ -346,7 +347,7 @@ def there_and_back(message):
         return wire_snapshots.decode_install_snapshot_response(
             wire_snapshots.encode_install_snapshot_response(message)
         )
-    for request, method in wire.METHODS.items():
+    for request, method in grpc_codec.METHODS.items():
         if kind is request:
             return method.decode_request(method.encode_request(message))
         if kind.__name__ == request.__name__.removesuffix("Request") + "Response":

@@ -12,11 +12,10 @@ from pyraft.configuration import (
     encode_configuration,
     encode_peers,
 )
-from pyraft.core.roles.leader import Leader
+from pyraft.core.leader.leader import Leader
 from pyraft.core.rules.commitment import leader_commit_index
-from pyraft.core.rules.membership import Configurations
-from pyraft.core.rules.reconfiguration import Change, MembershipChange, next_configuration
-from pyraft.core.shared.events import PeerMatched
+from pyraft.core.rules.membership import Change, Configurations, MembershipChange, next_configuration
+from pyraft.core.state.events import PeerMatched
 from pyraft.futures import IndexFuture
 from tests.nodes import server, voters
 

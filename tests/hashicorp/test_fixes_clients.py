@@ -21,10 +21,10 @@ from pyraft import (
     Suffrage,
     TransferFailedError,
 )
-from pyraft.core.roles.leader import Leader
-from pyraft.core.roles.read_rounds import ReadRounds
-from pyraft.core.shared.events import PeerMatched, TransferRequested
-from pyraft.core.shared.leadership import Leadership
+from pyraft.core.leader.leader import Leader
+from pyraft.core.leader.read_index import ReadRounds
+from pyraft.core.state.events import PeerMatched, TransferRequested
+from pyraft.core.state.leadership import Leadership
 from pyraft.futures import RaftFuture
 from pyraft.log import Log, LogType
 from pyraft.messages import (

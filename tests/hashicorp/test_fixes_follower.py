@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft import Configuration, CorruptStoreError, Server, StorageError, Suffrage, TransportError
-from pyraft.core.installing import answer_snapshot
+from pyraft.core.install_snapshot import answer_snapshot
 from pyraft.core.roles.base import RoleName, accept_timeout_now
 from pyraft.core.rpc_handlers import answer_heartbeat, answer_request, on_append_entries, on_request_vote
 from pyraft.core.rules.election import Ballot, LogPosition
-from pyraft.core.shared.state import RaftState
+from pyraft.core.state.node_state import RaftState
 from pyraft.errors import UnsupportedProtocolError
 from pyraft.log import LogType
 from pyraft.messages import InstallSnapshotRequest, InstallSnapshotResponse, RpcHeader, TimeoutNowRequest

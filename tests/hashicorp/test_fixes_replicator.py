@@ -9,17 +9,17 @@ import pytest
 
 from pyraft import Config, ConfigError, LogNotFoundError, TransportError
 from pyraft.configuration import Server
+from pyraft.core.leader.leader import Leader
+from pyraft.core.replication.replicator import Replicator
 from pyraft.core.roles.base import RoleName
-from pyraft.core.roles.leader import Leader
 from pyraft.core.rules.timing import back_off
-from pyraft.core.runtime.threads import ThreadRuntime
-from pyraft.core.shared.events import PeerMatched
-from pyraft.core.shared.leadership import Leadership, Session
-from pyraft.core.shared.node_log import NodeLog
-from pyraft.core.threads.replicator import Replicator
+from pyraft.core.state.events import PeerMatched
+from pyraft.core.state.leadership import Leadership, Session
+from pyraft.core.state.node_log import NodeLog
 from pyraft.futures import IndexFuture
 from pyraft.log import Log, LogType
 from pyraft.messages import AppendEntriesResponse, RpcHeader
+from pyraft.runtime.threads import ThreadRuntime
 from tests.compiled_core import replaces_a_part
 from tests.logs import entries, indexes, stored
 from tests.nodes import PATIENCE, eventually, server, voters

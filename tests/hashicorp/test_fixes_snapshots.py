@@ -11,8 +11,8 @@ import pytest
 from pyraft import Config, Configuration, Raft, RaftState, Server
 from pyraft.configuration import encode_configuration
 from pyraft.core.rules.election import Ballot, LogPosition
-from pyraft.core.shared.state import BALLOT_KEY, encode_ballot
-from pyraft.core.threads.snapshot_schedule import SnapshotSchedule
+from pyraft.core.snapshot.schedule import SnapshotSchedule
+from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
 from pyraft.messages import (
@@ -31,7 +31,8 @@ from pyraft.messages import (
 from pyraft.snapshots import DiscardSnapshotStore, InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from pyraft.transport import raft_transport_pb2 as pb
-from pyraft.transport._parts import wire, wire_snapshots
+from pyraft.transport._grpc import codec as grpc_codec
+from pyraft.transport._grpc import codec as wire_snapshots
 from tests.nodes import (
     PATIENCE,
     S1_TO_S3,
@@ -212,7 +213,7 @@ def encoded(message):
         return wire_snapshots.encode_install_snapshot(message)
     if isinstance(message, InstallSnapshotResponse):
         return wire_snapshots.encode_install_snapshot_response(message)
-    for request, method in wire.METHODS.items():
+    for request, method in grpc_codec.METHODS.items():
         if isinstance(message, request):
             return method.encode_request(message)
         if type(message).__name__ == request.__name__.removesuffix("Request") + "Response":

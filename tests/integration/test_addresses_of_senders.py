@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from pyraft import Configuration, Raft, Server
-from pyraft.core.rules.senders import with_sender
+from pyraft.core.rpc_handlers import with_sender
 from pyraft.errors import TransportError
 from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RequestVoteRequest, RpcHeader
 from pyraft.transport import InmemNetwork, InmemTransport, TcpTransport

@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from pyraft import CantBootstrapError, NotLeaderError, Raft, RaftState, Server, UnsupportedProtocolError
-from pyraft.core.roles import arrival
+from pyraft.core.roles import discovery
 from pyraft.messages import (
     AppendEntriesRequest,
     RequestPreVoteRequest,
@@ -403,12 +403,12 @@ def test_peers_that_do_not_know_the_question_and_held_elections_make_it_a_newbor
 def test_over_grpc_a_server_without_our_service_counts_as_heard(tmp_path, caplog, monkeypatch):
     """It has the calls that Go servers have."""
     from pyraft.transport import GrpcTransport
-    from pyraft.transport._parts import grpc_serving
+    from pyraft.transport._grpc import server as grpc_server
 
     with leaves_no_thread(), Cluster(["n1"], settings=config(0.3), over_grpc=True) as cluster:
-        known = {kind: method for kind, method in grpc_serving.METHODS.items() if kind is not StandingRequest}
+        known = {kind: method for kind, method in grpc_server.METHODS.items() if kind is not StandingRequest}
         with monkeypatch.context() as older:
-            older.setattr(grpc_serving, "METHODS", known)
+            older.setattr(grpc_server, "METHODS", known)
             two = GrpcTransport("127.0.0.1:0")
         cluster.members["n2"] = Member("n2", two.local_address)
         cluster._transports["n2"] = two
@@ -504,8 +504,8 @@ def test_a_crash_between_ballot_and_bootstrap_entry_is_made_good_at_the_next_sta
                 raise Crash
             begin(node, configuration)
 
-        begin = arrival.begin_cluster
-        monkeypatch.setattr(arrival, "begin_cluster", crash)
+        begin = discovery.begin_cluster
+        monkeypatch.setattr(discovery, "begin_cluster", crash)
         for id in cluster.members:  # not together: then one of them would stand at once
             cluster.start(id)
         one = cluster.members["n1"]
@@ -514,7 +514,7 @@ def test_a_crash_between_ballot_and_bootstrap_entry_is_made_good_at_the_next_sta
         assert one.raft.last_index == 0
         one.raft.shutdown().result(timeout=PATIENCE)
 
-        monkeypatch.setattr(arrival, "begin_cluster", begin)
+        monkeypatch.setattr(discovery, "begin_cluster", begin)
         cluster.start("n1")
         cluster.check_nothing_lost()
         assert is_newborn(one) is False
@@ -528,7 +528,7 @@ def test_a_crash_of_all_three_in_the_middle_of_arrival_is_made_good(tmp_path, mo
             raise Crash
 
         with monkeypatch.context() as patched:
-            patched.setattr(arrival, "begin_cluster", crash)
+            patched.setattr(discovery, "begin_cluster", crash)
             cluster.start()
             # Those that crashed early do not answer the others, who then go on asking.
             eventually(lambda: any(not member.runs for member in cluster.members.values()), "one crashed")

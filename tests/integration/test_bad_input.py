@@ -19,7 +19,8 @@ from pyraft.messages import (
     TimeoutNowRequest,
 )
 from pyraft.transport import GrpcTransport, TcpTransport
-from pyraft.transport._parts import msgpack_wire, wire
+from pyraft.transport._grpc import codec as grpc_codec
+from pyraft.transport._tcp import codec as tcp_codec
 from tests.integration.clusters import ALONE, Cluster, config, eventually
 
 GOS_TEXT = "operation not supported with current protocol version"
@@ -100,11 +101,11 @@ def test_the_error_is_on_the_wire_as_go_writes_it(cluster):
     if cluster.over_tcp:
         host, _, port = address.rpartition(":")
         with socket.create_connection((host, int(port)), timeout=30) as connection:
-            connection.sendall(msgpack_wire.encode_request(request))
+            connection.sendall(tcp_codec.encode_request(request))
             assert connection.recv(1000) == b"\xda\x00\x35" + GOS_TEXT.encode() + b"\xc0"
         return
     with grpc.insecure_channel(address) as channel, pytest.raises(grpc.RpcError) as refused:
-        method = wire.METHODS[RequestVoteRequest]
+        method = grpc_codec.METHODS[RequestVoteRequest]
         channel.unary_unary(method.path)(method.encode_request(request), timeout=30)
     assert (refused.value.code(), refused.value.details()) == (grpc.StatusCode.UNKNOWN, GOS_TEXT)
 

@@ -33,14 +33,14 @@ from pyraft import (
     ShutdownTimeoutError,
     TransportError,
 )
-from pyraft.core.runtime.threads import NotifyChannel, ThreadInbox, ThreadRuntime
-from pyraft.core.runtime.waiting import Waiters
-from pyraft.core.shared.node_log import NodeLog
-from pyraft.core.shared.proposals import ProposalQueue
-from pyraft.core.threads.fsm_runner import FsmRunner
-from pyraft.core.threads.notifier import Notifier
+from pyraft.core.apply.fsm_runner import FsmRunner
+from pyraft.core.notifier import Notifier
+from pyraft.core.state.node_log import NodeLog
+from pyraft.core.state.proposals import ProposalQueue
 from pyraft.futures import ApplyFuture, RaftFuture
 from pyraft.logstore import InmemStore
+from pyraft.runtime.threads import NotifyChannel, ThreadInbox, ThreadRuntime
+from pyraft.runtime.waiters import Waiters
 from pyraft.snapshots import DiscardSnapshotStore, InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.compiled_core import replaces_a_part
@@ -150,7 +150,7 @@ def test_a_main_thread_that_dies_of_a_request_fails_its_future(monkeypatch):
     def dies(*_):
         raise RuntimeError("a bug")
 
-    monkeypatch.setattr("pyraft.core.roles.membership_changes.next_configuration", dies)
+    monkeypatch.setattr("pyraft.core.leader.membership.next_configuration", dies)
     with leaves_no_thread():
         raft = alone()
 

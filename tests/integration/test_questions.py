@@ -15,7 +15,7 @@ from pyraft import (
     UnsupportedProtocolError,
     WouldDeadlockError,
 )
-from pyraft.core.threads.questions import MAX_QUESTION_BYTES
+from pyraft.core.app_rpc import MAX_QUESTION_BYTES
 from pyraft.transport import InmemTransport
 from tests.integration.clusters import PATIENCE, Cluster, config, eventually, leaves_no_thread
 

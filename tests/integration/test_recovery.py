@@ -29,9 +29,9 @@ from pyraft import (
     recover_cluster,
 )
 from pyraft.configuration import encode_configuration
-from pyraft.core.restoring import check_reaches
 from pyraft.core.rules.election import Ballot, LogPosition, Newborn
-from pyraft.core.shared.state import BALLOT_KEY, encode_ballot, load_ballot
+from pyraft.core.snapshot.startup import check_reaches
+from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot, load_ballot
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore, LMDBStore
 from pyraft.recovery import recover_members

@@ -26,10 +26,10 @@ from pyraft import (
     recover_cluster,
 )
 from pyraft.core.rules.election import Ballot
-from pyraft.core.runtime.limits import Limits
-from pyraft.core.runtime.threads import Runtime
-from pyraft.core.shared.state import BALLOT_KEY, encode_ballot
+from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
 from pyraft.logstore import InmemStore
+from pyraft.runtime.limits import Limits
+from pyraft.runtime.threads import Runtime
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore, SnapshotMeta
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.integration.clusters import ALONE, PATIENCE, Cluster, Recorder, config, eventually

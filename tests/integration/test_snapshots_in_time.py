@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from pyraft import FSM, NothingNewToSnapshotError, Raft
-from pyraft.core.runtime.threads import ThreadRuntime
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.integration.clusters import ALONE, PATIENCE, Cluster, Recorder, config, eventually

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from pyraft import ConfigError, RaftShutdownError, ReadTimeoutError, ShutdownTimeoutError, WouldDeadlockError
-from pyraft.core.threads import reads
+from pyraft.core import read_index
 from tests.integration.clusters import PATIENCE, Cluster, Recorder, alone, eventually
 
 
@@ -128,7 +128,7 @@ def test_a_read_that_nobody_waits_for_any_more_is_never_called(server):
 
 
 def test_a_function_that_does_not_return_is_named(server, monkeypatch, caplog):
-    monkeypatch.setattr(reads, "_LONG_READ", 0.02)
+    monkeypatch.setattr(read_index, "_LONG_READ", 0.02)
     raft, _ = server
     gate = threading.Event()
 

@@ -18,14 +18,14 @@ from pyraft import (
     read_peers_json,
     recover_cluster,
 )
+from pyraft._addresses import check_callable, check_new_id, shown
 from pyraft.configuration import encode_configuration
 from pyraft.core.rules.election import Ballot
-from pyraft.core.shared.state import BALLOT_KEY, encode_ballot
+from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
 from pyraft.errors import TransportError
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore, LMDBStore
 from pyraft.messages import RequestVoteRequest, RpcHeader
-from pyraft.names import check_callable, check_new_id, shown
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore
 from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
 from tests.integration.clusters import ALONE, PATIENCE, Recorder, config

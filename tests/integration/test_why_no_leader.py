@@ -160,7 +160,7 @@ def test_three_servers_that_start_and_stop_in_the_ordinary_way_print_nothing(tmp
 
 def test_lines_of_the_log_cannot_be_forged_by_what_a_peer_answers():
     from pyraft import Server, TransportError
-    from pyraft.core.shared.problems import Missing, _one_line
+    from pyraft.core.state.problems import Missing, _one_line
 
     text = _one_line(str(TransportError("it answered: ok\nERROR all is lost\x1b[0m — ü")))
     assert re.fullmatch(r"[^\x00-\x1f]+", Missing(Server("n2", "n2:1"), 0.0, text).tell(1.0))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pyraft.transport._parts import wire_snapshots
+from pyraft.transport._grpc import codec as grpc_codec
 from tests.interop.markers import built_or_skip
 from tests.transport import test_golden_tcp_full as tcp
 from tests.transport import test_wire as grpc
@@ -21,9 +21,9 @@ def written_for_grpc():
     lines |= {name: method.encode_request(message) for name, (method, message) in grpc.REQUESTS.items()}
     lines |= {name: method.encode_response(message) for name, (method, message) in grpc.RESPONSES.items()}
     for name, message in grpc.SNAPSHOT_REQUESTS.items():
-        lines[name] = wire_snapshots.encode_install_snapshot(message)
+        lines[name] = grpc_codec.encode_install_snapshot(message)
     for name, message in grpc.SNAPSHOT_RESPONSES.items():
-        lines[name] = wire_snapshots.encode_install_snapshot_response(message)
+        lines[name] = grpc_codec.encode_install_snapshot_response(message)
     return lines
 
 

@@ -9,8 +9,8 @@ import random
 
 import pytest
 
-from pyraft.logstore._parts import journal
-from pyraft.logstore._parts.journal import BLOCK, SECTOR, Journal, JournalDamage
+from pyraft.logstore._lmdb import journal
+from pyraft.logstore._lmdb.journal import BLOCK, SECTOR, Journal, JournalDamage
 
 IDENTITY = 0x1234_5678_9ABC_DEF0
 CONTENT = SECTOR - 12

@@ -22,7 +22,8 @@ from lmdb.verify import verify
 from pyraft.errors import ConfigError, CorruptStoreError, LogNotFoundError, StorageError, StoreFullError
 from pyraft.log import Log, LogType
 from pyraft.logstore import LMDBStore
-from pyraft.logstore._parts import directory, environment, journal, lmdb_file, records
+from pyraft.logstore._lmdb import directory, environment, journal, records
+from pyraft.logstore._lmdb import verify as lmdb_file
 
 KIB = 1024
 

@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from pyraft.errors import LogNotFoundError
 from pyraft.log import Log, LogType
 from pyraft.logstore import LMDBStore
-from pyraft.logstore._parts import journal, lmdb_file, records
+from pyraft.logstore._lmdb import journal, records, verify
 
 SIZES = st.sampled_from([0, 10, 300, 3000])
 INDEXES = st.integers(1, 60)
@@ -135,7 +135,7 @@ class StoreMachine(RuleBasedStateMachine):
     def the_file_is_as_long_as_it_says(self):
         # Or the next opening would take a healthy store for a truncated one.
         if hasattr(self, "store"):
-            lmdb_file.check_data_file(self.home / "data.mdb")
+            verify.check_data_file(self.home / "data.mdb")
 
 
 TestLMDBStoreModel = StoreMachine.TestCase

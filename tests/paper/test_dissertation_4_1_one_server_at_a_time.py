@@ -10,7 +10,7 @@ from pyraft import Configuration, NotLeaderError, Suffrage
 from pyraft.configuration import Server, encode_configuration
 from pyraft.core.rpc_handlers import on_append_entries
 from pyraft.core.rules.election import is_elected
-from pyraft.core.rules.reconfiguration import Change, MembershipChange, next_configuration
+from pyraft.core.rules.membership import Change, MembershipChange, next_configuration
 from pyraft.errors import EnqueueTimeoutError
 from pyraft.log import Log, LogType
 from tests.leader_steps import Steps

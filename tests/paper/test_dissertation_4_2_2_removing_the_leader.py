@@ -10,8 +10,8 @@ from pyraft.core.roles.base import RoleName
 from pyraft.core.roles.candidate import Candidate
 from pyraft.core.roles.follower import Follower
 from pyraft.core.rpc_handlers import on_append_entries
-from pyraft.core.rules.reconfiguration import Change
-from pyraft.core.shared.events import VoteReceived
+from pyraft.core.rules.membership import Change
+from pyraft.core.state.events import VoteReceived
 from pyraft.log import Log, LogType
 from pyraft.messages import RequestVoteResponse, RpcHeader
 from tests.leader_steps import Steps

@@ -3,11 +3,11 @@
 import pytest
 
 from pyraft.configuration import Configuration
-from pyraft.core.installing import answer_snapshot
+from pyraft.core.install_snapshot import answer_snapshot
 from pyraft.core.roles.candidate import Candidate
 from pyraft.core.rpc_handlers import on_append_entries, on_request_pre_vote, on_request_vote
 from pyraft.core.rules.election import Ballot, LogPosition, Newborn, may_be_heard
-from pyraft.core.rules.reconfiguration import Change
+from pyraft.core.rules.membership import Change
 from pyraft.errors import CorruptStoreError, TransportError
 from pyraft.messages import AppendEntriesRequest, InstallSnapshotRequest, RpcHeader
 from pyraft.transport.base import IncomingRpc

@@ -6,9 +6,9 @@ import pytest
 
 from pyraft import Configuration, NotLeaderError, ReadTimeoutError, Suffrage
 from pyraft.configuration import Server
-from pyraft.core.shared.events import ReadIndexAsked
-from pyraft.core.shared.leadership import Leadership, Session
-from pyraft.core.threads.heartbeat import Heartbeat
+from pyraft.core.replication.heartbeat import Heartbeat
+from pyraft.core.state.events import ReadIndexAsked
+from pyraft.core.state.leadership import Leadership, Session
 from pyraft.log import Log, LogType
 from pyraft.messages import (
     AppendEntriesRequest,

@@ -5,7 +5,7 @@ import pytest
 from pyraft.core.rpc_handlers import answer_heartbeat, answer_request, on_append_entries
 from pyraft.core.rules.commitment import follower_commit_index
 from pyraft.core.rules.replication import count_already_stored, is_contiguous
-from pyraft.core.shared.state import RaftState
+from pyraft.core.state.node_state import RaftState
 from pyraft.errors import CorruptStoreError, StorageError, TransportError, UnsupportedProtocolError
 from pyraft.log import Log, LogType
 from pyraft.messages import AppendEntriesRequest, RpcHeader

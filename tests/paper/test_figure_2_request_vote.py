@@ -6,7 +6,7 @@ from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.core.roles.follower import Follower
 from pyraft.core.rpc_handlers import answer_request, on_request_vote
 from pyraft.core.rules.election import Ballot, LogPosition, Newborn, decide_vote, grants
-from pyraft.core.shared.state import load_ballot
+from pyraft.core.state.node_state import load_ballot
 from pyraft.errors import StorageError
 from tests.logs import end_of
 from tests.nodes import S1_TO_S3, FailingStore, restarted, server, vote_request

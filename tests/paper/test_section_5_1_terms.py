@@ -4,7 +4,7 @@ import pytest
 
 from pyraft.core.rpc_handlers import answer_request
 from pyraft.core.rules.election import Ballot
-from pyraft.core.shared.state import load_ballot
+from pyraft.core.state.node_state import load_ballot
 from pyraft.errors import CorruptStoreError, StorageError
 from tests.nodes import FailingStore, append_request, pre_vote_request, restarted, server, vote_request
 

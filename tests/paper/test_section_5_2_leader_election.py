@@ -11,7 +11,7 @@ from pyraft.core.roles.candidate import Candidate
 from pyraft.core.rpc_handlers import on_append_entries, on_request_vote
 from pyraft.core.rules.election import is_elected
 from pyraft.core.rules.timing import heartbeat_interval, randomized
-from pyraft.core.shared.events import StopRequested, VoteReceived
+from pyraft.core.state.events import StopRequested, VoteReceived
 from pyraft.messages import (
     AppendEntriesRequest,
     RequestPreVoteRequest,

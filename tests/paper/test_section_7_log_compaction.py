@@ -163,7 +163,7 @@ def test_entries_behind_a_snapshot_that_the_log_agrees_with_stay():
     ],
 )
 def test_a_restart_finishes_what_a_crash_left_between_snapshot_and_log(drawn, snapshot, left):
-    from pyraft.core.shared.node_log import NodeLog
+    from pyraft.core.state.node_log import NodeLog
     from tests.logs import stored
 
     store = stored(drawn)
@@ -173,7 +173,7 @@ def test_a_restart_finishes_what_a_crash_left_between_snapshot_and_log(drawn, sn
 
 
 def test_a_log_that_begins_behind_its_snapshot_is_refused():
-    from pyraft.core.shared.node_log import NodeLog
+    from pyraft.core.state.node_log import NodeLog
 
     store = compacted("1111111", upto=5).state.log._store
 

@@ -24,13 +24,13 @@ QUORUM_PROTECTION = Suite(
         ),
         (
             "a response to the quorum probe does not wake the leader",
-            "core/roles/leader.py",
+            "core/leader/leader.py",
             "self._changes.peer_responded()",
             "pass",
         ),
         (
             "a probed change is appended during a leadership transfer",
-            "core/roles/membership_changes.py",
+            "core/leader/membership.py",
             "elif self._leader.can_change():",
             "elif True:",
         ),

@@ -28,31 +28,31 @@ RULES = Suite(
         ),
         (
             "the last item goes out first",
-            "store/shelves.py",
+            "store/semaphores.py",
             "item = heappop(self.free)",
             "item = self.free.pop()",
         ),
         (
             "an item comes back behind all others",
-            "store/shelves.py",
+            "store/semaphores.py",
             "_replace(attempt=lent.item.attempt + 1)",
             "_replace(attempt=lent.item.attempt + 1, place=ticket)",
         ),
         (
             "an item that is done comes back",
-            "store/shelves.py",
+            "store/semaphores.py",
             "        elif is_done and not self.slots:",
             "        elif False:",
         ),
         (
             "who gives up stays in the line",
-            "store/shelves.py",
+            "store/semaphores.py",
             "            del self.line[ticket]",
             "            pass",
         ),
         (
             "a ticket that is over gives back what another one has",
-            "store/shelves.py",
+            "store/semaphores.py",
             "        if (name, ticket) not in self._of_session.get(session, ()):\n            return False\n",
             "        if (name, ticket) not in self._of_session.get(session, ()):\n"
             "            lent = self._shelves[name].lent if name in self._shelves else {}\n"
@@ -70,13 +70,13 @@ KEEPER = Suite(
     (
         (
             "a new leader says what lives before it has applied everything",
-            "server/keeper.py",
+            "server/gateway/session_expiry.py",
             "if not self._is_ready or self._term",
             "if self._term",
         ),
         (
             "a session that is ended is never looked at again",
-            "server/keeper.py",
+            "server/gateway/session_expiry.py",
             "        self._forgive(event.session)\n",
             "",
         ),
@@ -89,31 +89,31 @@ CLIENT = Suite(
     (
         (
             "a client counts from when it was answered",
-            "client/conversation.py",
+            "client/session.py",
             "max(self.alive_until, since + self._ttl * _CLOCKS_AGREE)",
             "max(self.alive_until, self._runtime.through_sleep() + self._ttl * _CLOCKS_AGREE)",
         ),
         (
             "a client counts on clocks that agree",
-            "client/conversation.py",
+            "client/session.py",
             "_CLOCKS_AGREE = 0.95",
             "_CLOCKS_AGREE = 1.0",
         ),
         (
             "a client takes what was lent for another ticket",
-            "client/loans.py",
+            "client/recipes/grants.py",
             "            asker = self._line.pop(lent.ticket, None)\n            if asker",
             "            asker = self._line.pop(next(iter(self._line), 0), None)\n            if asker",
         ),
         (
             "who stands in line hears of his turn from one server alone",
-            "client/loans.py",
+            "client/recipes/grants.py",
             "        if self._line:\n            self._ask_what_is_lent()\n",
             "",
         ),
         (
             "a server that is down makes a client wait longer for others",
-            "client/servers.py",
+            "client/http/endpoints.py",
             "self._misses += self._now() - self._asked_at >= _SLOW_SECONDS",
             "self._misses += 1",
         ),
@@ -125,13 +125,13 @@ CLIENT = Suite(
         ),
         (
             "a program that fails when it hears of one lost lock keeps the others",
-            "client/hold.py",
+            "client/recipes/grants.py",
             "            run_safely(call)\n",
             "            call()\n",
         ),
         (
             "a lock that comes while its caller gives up is nobody's",
-            "client/hold.py",
+            "client/recipes/grants.py",
             "        if self._is_given_up:\n            self._give_back()\n",
             "",
         ),
@@ -144,7 +144,7 @@ MAPPING = Suite(
     (
         (
             "a key that was deleted at once comes back when its writer notes it",
-            "client/mapping.py",
+            "client/recipes/mapping.py",
             "floor = max(self._gone.get(key, 0), self._index)",
             "floor = self._gone.get(key, 0)",
         ),
@@ -163,7 +163,7 @@ NEW_CLUSTERS = Suite(
         ),
         (
             "a client's ttl is like any other's",
-            "client/conversation.py",
+            "client/session.py",
             "ttl = _of_its_own(self._ttl, self._rng)",
             "ttl = self._ttl",
         ),
@@ -175,19 +175,19 @@ NEW_CLUSTERS = Suite(
         ),
         (
             "a watch goes on at its index, whatever the log had been up to there",
-            "server/watching.py",
+            "server/http/watch.py",
             " or (history != 0 and history != self._history_at(index))",
             "",
         ),
         (
             "an open watch goes on at its index when another state is restored",
-            "server/watching.py",
+            "server/http/watch.py",
             " and epoch == self._store.epoch",
             "",
         ),
         (
             "a mapping keeps what it wrote in a cluster that is gone",
-            "client/mapping.py",
+            "client/recipes/mapping.py",
             "            self._index = _NEVER\n",
             "            pass\n",
         ),
@@ -200,19 +200,19 @@ MEMBERS = Suite(
     (
         (
             "a watch begins with what its member has",
-            "server/watching.py",
+            "server/http/watch.py",
             "is_behind = cursor is None or",
             "is_behind = cursor is not None and",
         ),
         (
             "a member without news keeps those who listen",
-            "server/watching.py",
+            "server/http/watch.py",
             "            if self._contact.is_lost:",
             "            if False:",
         ),
         (
             "a client looks for other members when it is time",
-            "client/servers.py",
+            "client/http/endpoints.py",
             "            self._members = int(version)\n            self.look_soon()\n",
             "            self._members = int(version)\n",
         ),
@@ -225,7 +225,7 @@ BEHIND = Suite(
     (
         (
             "an empty state is no news",
-            "server/watching.py",
+            "server/http/watch.py",
             "(changes.is_whole or changes.puts",
             "(changes.puts",
         ),
@@ -238,13 +238,13 @@ READS = Suite(
     (
         (
             "what was read before a machine slept counts as new",
-            "server/gateway.py",
+            "server/gateway/gateway.py",
             "now = self._runtime.through_sleep()",
             "now = self._runtime.now()",
         ),
         (
             "reads of any age need a majority",
-            "server/gateway.py",
+            "server/gateway/gateway.py",
             "if error is None or max_age == inf:",
             "if error is None:",
         ),
@@ -257,7 +257,7 @@ SLEEP = Suite(
     (
         (
             "a client's clock sleeps with its machine",
-            "client/loans.py",
+            "client/recipes/grants.py",
             "alive_until - self.core.runtime.through_sleep()",
             "alive_until - self.core.runtime.now()",
         ),

@@ -48,7 +48,7 @@ def test_a_bug_is_found_and_what_changes_nothing_is_not():
     ],
 )
 def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(after, error, monkeypatch, capsys):
-    bug = ("stale", "snapshots/_parts/crc64.py", "return register ^ _ONES", after)
+    bug = ("stale", "snapshots/_crc64.py", "return register ^ _ONES", after)
     suite = Suite("checksums", ("tests/snapshots/test_crc64.py",), (bug,))
     monkeypatch.setattr("tests.planted.__main__.SUITES", [suite])
 

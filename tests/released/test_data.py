@@ -12,7 +12,7 @@ import pytest
 
 from pyraft import Config, NotLeaderError, Raft
 from pyraft.core.rules.election import Ballot, LogPosition, Newborn
-from pyraft.core.shared.state import load_ballot
+from pyraft.core.state.node_state import load_ballot
 from pyraft.logstore import InmemStore, LMDBStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from pyraft import Client
-from pyraft.server.cursors import Cursor, encode_cursor
+from pyraft.server.http.watch import Cursor, encode_cursor
 from tests.integration.clusters import PATIENCE, eventually
 from tests.ports import free_addresses, free_ports
 from tests.released.make_data import IDS, Server, write

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from pyraft import RaftError
-from pyraft.core.runtime.compiled import is_compiled
+from pyraft.runtime.compiled import is_compiled
 from pyraft.store import commands
 from pyraft.testing import SimCluster
 from tests.released.signatures import RETURNED, classes_at, offered

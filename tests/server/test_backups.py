@@ -9,8 +9,9 @@ import socket
 import pytest
 
 from pyraft.cli import main
-from pyraft.cli.progress import Progress
-from pyraft.server import Rights, transfers
+from pyraft.cli.output import Progress
+from pyraft.server import Rights
+from pyraft.server.http import backup
 from pyraft.snapshots.backup_file import check_backup
 from tests.integration.clusters import PATIENCE, eventually
 from tests.server.clusters import ask, running
@@ -137,7 +138,7 @@ def test_who_stops_reading_keeps_others_out_until_he_goes(follower):
         ask(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE)
     host, port = follower.clients.rsplit(":", 1)
     slow = []
-    for _ in range(transfers.MOST_TRANSFERS):
+    for _ in range(backup.MOST_TRANSFERS):
         one = socket.create_connection((host, int(port)), timeout=PATIENCE)
         slow.append(one)
         one.sendall(f"GET /v1/backup HTTP/1.1\r\nhost: {follower.clients}\r\n\r\n".encode())
@@ -152,21 +153,21 @@ def test_who_stops_reading_keeps_others_out_until_he_goes(follower):
 def test_a_disk_that_takes_no_file_keeps_no_backup_out_later(leader, monkeypatch):
     with monkeypatch.context() as change:
         change.setattr(leader._app.gateway.transfers, "_directory", "/no/such/directory")
-        for _ in range(transfers.MOST_TRANSFERS + 1):
+        for _ in range(backup.MOST_TRANSFERS + 1):
             assert ask(leader, "PUT", "/v1/backup", MEGABYTE).status == 507
     assert ask(leader, "GET", "/v1/backup").status == 200
 
 
 def test_a_backup_that_finds_no_room_at_its_first_byte_may_be_asked_for_again(follower, monkeypatch):
     ask(follower, "PUT", "/v1/keys/colour", b"red")
-    ours, taken = follower._app.gateway.transfers, transfers._taken
+    ours, taken = follower._app.gateway.transfers, backup._taken
 
     async def taken_while_others_begin(future):
         meta = await taken(future)
-        monkeypatch.setattr(ours, "_count", transfers.MOST_TRANSFERS)
+        monkeypatch.setattr(ours, "_count", backup.MOST_TRANSFERS)
         return meta
 
-    monkeypatch.setattr(transfers, "_taken", taken_while_others_begin)
+    monkeypatch.setattr(backup, "_taken", taken_while_others_begin)
     answer = ask(follower, "GET", "/v1/backup")
     assert (answer.status, answer.headers["retry-after"]) == (503, "5")
 

@@ -14,8 +14,8 @@ import pytest
 from pyraft import Log, RaftFuture, ReadTimeoutError, SnapshotFailedError
 from pyraft.client import Client
 from pyraft.server import Gateway
-from pyraft.server.contact import Contact
-from pyraft.server.keeper import Keeper, _Ready
+from pyraft.server.gateway.session_expiry import Keeper, _Ready
+from pyraft.server.http.watch import Contact
 from pyraft.store import Sessions, Store, commands
 from tests.integration.clusters import PATIENCE, eventually
 from tests.server.clusters import ask, running

@@ -12,13 +12,13 @@ import pytest
 import pyraft
 from pyraft import Client, ConfigError, RaftError
 from pyraft.messages import AppendEntriesRequest, AskRequest, RpcHeader
-from pyraft.server import Rights, Server, renewal
-from pyraft.server.orders import VERSION
+from pyraft.server import Rights, Server, reload
+from pyraft.server.gateway.proposals import VERSION
 from pyraft.server.trust import MemberPortFilter, exposure
-from pyraft.store.packing import pack
+from pyraft.store.codec import pack
 from pyraft.transport import GrpcTransport, Tls
-from pyraft.transport._parts import certificates
-from pyraft.transport._parts.wire import INSTALL_SNAPSHOT, METHODS, PIPELINE
+from pyraft.transport import tls as certificates
+from pyraft.transport._grpc.codec import INSTALL_SNAPSHOT, METHODS, PIPELINE
 from tests.authorities import Authority
 from tests.integration.clusters import PATIENCE, Recorder, config, eventually
 from tests.ports import free_ports
@@ -30,7 +30,7 @@ EXPOSED = "can connect to the member port"
 
 @pytest.fixture(autouse=True)
 def reload_often(monkeypatch):
-    monkeypatch.setattr(renewal, "_LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.05)
     monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.05)
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from pyraft.client.watch import checked_cursor
-from pyraft.server.cursors import Cursor, decode_cursor, encode_cursor, short_history
+from pyraft.client.recipes.watch import checked_cursor
+from pyraft.server.http.watch import Cursor, decode_cursor, encode_cursor, short_history
 
 
 @pytest.mark.parametrize("history", [0, 1, 2**32 - 1, 999_998, 999_999, 1_000_000])

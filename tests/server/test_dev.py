@@ -16,7 +16,7 @@ import pytest
 
 from pyraft import Config, Configuration, bootstrap_cluster
 from pyraft.cli import main
-from pyraft.cli.kept import check_kept
+from pyraft.cli.dev import check_kept
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport

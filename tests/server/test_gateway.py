@@ -9,12 +9,12 @@ import pytest
 
 from pyraft import Config, NotAppliedError
 from pyraft.server import Gateway
-from pyraft.server.orders import ANSWERED, UNKNOWN, Outcome, pack_outcomes
+from pyraft.server.gateway.proposals import ANSWERED, UNKNOWN, Outcome, pack_outcomes
 from pyraft.store import Sessions, Store, commands
-from pyraft.store.packing import unpack
+from pyraft.store.codec import unpack
 from pyraft.testing import SimCluster
 from pyraft.testing import faults as f
-from pyraft.testing.world.sim_runtime import SimSignal
+from pyraft.testing.sim.runtime import SimSignal
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 

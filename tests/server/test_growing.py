@@ -9,12 +9,12 @@ from http.client import HTTPSConnection
 import pytest
 
 from pyraft import ConfigError, NotAppliedError, RaftShutdownError
-from pyraft.core.runtime.threads import ThreadRuntime
 from pyraft.errors import NotDeliveredError
 from pyraft.futures import RaftFuture
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.server import Guard, Rights, Server
-from pyraft.server.messages import Request
-from pyraft.server.taking_in import TakingIn
+from pyraft.server.gateway.membership import TakingIn
+from pyraft.server.http.messages import Request
 from tests.certificates import make_tls
 from tests.integration.clusters import PATIENCE, config, eventually
 from tests.ports import free_ports

@@ -15,12 +15,14 @@ from http.client import HTTPResponse
 import pytest
 import uvicorn
 
-from pyraft.server import App, connections, watching
-from pyraft.server.cursors import Cursor, decode_cursor, encode_cursor
-from pyraft.server.routes import _everybody
+from pyraft.server import App
+from pyraft.server.http import protocol
+from pyraft.server.http import watch as watching
+from pyraft.server.http.routes import _everybody
+from pyraft.server.http.watch import Cursor, decode_cursor, encode_cursor
 from pyraft.server.server import _http_server
 from pyraft.store import commands
-from pyraft.store.packing import unpack
+from pyraft.store.codec import unpack
 from tests.integration.clusters import PATIENCE, eventually
 from tests.server.clusters import ask, running
 
@@ -253,7 +255,7 @@ def test_what_comes_behind_a_whole_request_is_no_reason_to_refuse_it(server, beh
 
 
 def test_a_long_body_before_the_next_head_does_not_count_for_it(server, monkeypatch):
-    monkeypatch.setattr(connections, "_MOST_HEAD_BYTES", 1000)
+    monkeypatch.setattr(protocol, "_MOST_HEAD_BYTES", 1000)
     size = 5000  # which comes together with its head, and the beginning of the next one
     ahead = put_head("long", f"Content-Length: {size}") + bytes(size) + b"GET /v1/keys/lo"
     host, port = server.clients.rsplit(":", 1)
@@ -586,7 +588,7 @@ def test_a_stream_that_ends_cancels_nothing_around_it(server, hangs_up):
 
 def test_more_watches_and_connections_than_there_is_room_for_are_told_to_go_elsewhere(server, monkeypatch):
     monkeypatch.setattr(watching, "MOST_WATCHES", 30)
-    monkeypatch.setattr(connections, "MOST_CONNECTIONS", 60)
+    monkeypatch.setattr(protocol, "MOST_CONNECTIONS", 60)
     sources = [EventSource(server, "many/") for _ in range(30)]
     try:
         for source in sources:
@@ -627,7 +629,7 @@ def test_a_crowd_that_asks_how_the_cluster_is_makes_nobody_seem_ill(servers, ser
 
 
 def test_who_reads_nothing_is_cut_off(server, monkeypatch):
-    monkeypatch.setattr(connections, "_STALLED_SECONDS", 0.1)
+    monkeypatch.setattr(protocol, "_STALLED_SECONDS", 0.1)
     ask(server, "PUT", "/v1/keys/slow", bytes(900_000))
     host, port = server.clients.rsplit(":", 1)
     with socket.socket() as sock:

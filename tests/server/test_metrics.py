@@ -11,11 +11,11 @@ import pytest
 from prometheus_client import REGISTRY, CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families as parsed
 
-from pyraft.core.runtime.threads import ThreadRuntime
 from pyraft.metrics import HISTOGRAM, METRICS, STATUS_METRICS, collector, quantile
-from pyraft.server.measuring import SERVER_METRICS, Requests
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.server.http.metrics import SERVER_METRICS, Requests
 from pyraft.store import commands
-from pyraft.store.packing import pack, unpack
+from pyraft.store.codec import pack, unpack
 from tests.integration.clusters import PATIENCE, eventually
 from tests.server.clusters import ask, running
 

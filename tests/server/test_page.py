@@ -17,7 +17,7 @@ from pyraft.errors import UnsupportedProtocolError
 from pyraft.futures import RaftFuture
 from pyraft.log import Log
 from pyraft.server import Rights
-from pyraft.server.verdict import judge
+from pyraft.server.http.health import judge
 from pyraft.store import commands, extensions, read_answer
 from tests.integration.clusters import PATIENCE, Recorder, eventually
 from tests.server.browser import Browser, find_browser

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from pyraft.errors import ConfigError
-from pyraft.server import Rights, Server, renewal
+from pyraft.server import Rights, Server, reload
 from pyraft.transport import Tls
-from pyraft.transport._parts import certificates
+from pyraft.transport import tls as certificates
 from tests.certificates import make_tls
 from tests.integration.clusters import PATIENCE, eventually
 from tests.server.clusters import ask, running
@@ -22,7 +22,7 @@ from tests.server.clusters import ask, running
 
 @pytest.fixture(autouse=True)
 def often(monkeypatch):
-    monkeypatch.setattr(renewal, "_LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.1)
     monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.1)
 
 

@@ -12,9 +12,9 @@ import pytest
 
 from pyraft import FSM, Replicated, command, query
 from pyraft.server import Rights
-from pyraft.server.messages import Budget
+from pyraft.server.http.messages import Budget
 from pyraft.store import commands, encode_call, extensions, read_answer
-from pyraft.store.packing import pack, unpack
+from pyraft.store.codec import pack, unpack
 from tests.integration.clusters import PATIENCE, eventually
 from tests.server.clusters import ask, running
 

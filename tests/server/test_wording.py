@@ -6,11 +6,11 @@ import subprocess
 
 import pytest
 
+from pyraft._advice import in_commands, shell_word
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.rules.contradictions import contradictions
-from pyraft.core.rules.first_members import text_for_outsider
+from pyraft.core.rules.bootstrap import text_for_outsider
 from pyraft.core.rules.membership import Standing
-from pyraft.server.wording import in_commands, shell_word
+from pyraft.core.state.problems import contradictions
 from tests.nodes import server
 
 KNOWN = Configuration.of_voters({"n1": "a:1", "n2": "b:1", "n3": "c:1"})

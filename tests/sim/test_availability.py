@@ -6,7 +6,7 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.testing import SimCluster
-from pyraft.testing.judges.availability import Availability
+from pyraft.testing.checkers.availability import Availability
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 

@@ -8,24 +8,23 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.core.context import NodeContext
-from pyraft.core.roles.appending import Appending
-from pyraft.core.roles.membership_changes import MembershipChanges
+from pyraft.core.leader.append import Appending
+from pyraft.core.leader.membership import MembershipChanges
 from pyraft.core.rules.election import Newborn
-from pyraft.core.runtime.limits import Limits
-from pyraft.core.shared.leadership import Session
-from pyraft.core.shared.state import RaftState
+from pyraft.core.state.leadership import Session
+from pyraft.core.state.node_state import RaftState
 from pyraft.errors import EnqueueTimeoutError, NotLeaderError, NotVoterError, RaftShutdownError
 from pyraft.futures import ApplyFuture, IndexFuture
 from pyraft.messages import TimeoutNowRequest, TimeoutNowResponse
+from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
-from pyraft.testing.faults.blind_spots import LateOrders
-from pyraft.testing.faults.member_faults import ChangeAtThaw
-from pyraft.testing.judges.future_watch import leads_in
-from pyraft.testing.judges.question_watch import Kind
-from pyraft.testing.judges.survival import Survival
-from pyraft.testing.judges.violation import Violation
+from pyraft.testing.checkers.futures import Kind, leads_in
+from pyraft.testing.faults.corner_cases import LateOrders
+from pyraft.testing.faults.membership import ChangeAtThaw
+from pyraft.testing.harness.workload import Patience, submit_all
+from pyraft.testing.liveness.leadership import Survival
+from pyraft.testing.sim.violation import Violation
 from pyraft.testing.sim_kv import encode_command
-from pyraft.testing.world.sim_clients import Patience, submit_all
 from tests.compiled_core import replaces_a_part
 
 QUICK = Config(
@@ -49,7 +48,7 @@ def cluster():
 
 
 def end_of(cluster):
-    from pyraft.testing.judges.at_rest import AtRest
+    from pyraft.testing.liveness.final import AtRest
 
     return AtRest(cluster, cluster.judge.broken)
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from pyraft import Config
-from pyraft.core.shared import running_checksum
-from pyraft.core.shared.running_checksum import RunningChecksum
+from pyraft.core.state import log_checksum
+from pyraft.core.state.log_checksum import RunningChecksum
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.sim_kv import encode_command
 from tests.compiled_core import replaces_a_part
@@ -40,7 +40,7 @@ def follower_of_an_older_version(cluster):
 
 def describe_in_the_middle_of_the_take_over(cluster, checksum, monkeypatch):
     """The snap thread looks when the count says where the leader's begins, and still has its own values."""
-    upto, is_power, described = RunningChecksum.upto, running_checksum._is_power, []
+    upto, is_power, described = RunningChecksum.upto, log_checksum._is_power, []
     scheduler = cluster.scheduler
 
     def late(self, position):
@@ -56,7 +56,7 @@ def describe_in_the_middle_of_the_take_over(cluster, checksum, monkeypatch):
         return is_power(index)
 
     monkeypatch.setattr(RunningChecksum, "upto", late)
-    monkeypatch.setattr(running_checksum, "_is_power", held)
+    monkeypatch.setattr(log_checksum, "_is_power", held)
 
 
 def tell_the_story(monkeypatch):

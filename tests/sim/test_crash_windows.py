@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from pyraft.config import Config
-from pyraft.core.runtime.limits import Limits
+from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
-from pyraft.testing.campaign.campaign import Totals
-from pyraft.testing.campaign.campaign_report import summary
-from pyraft.testing.faults.adversaries import CutNewLeader
-from pyraft.testing.faults.blind_spots import CrashAfterSnapshot, CrashBetweenSteps
-from pyraft.testing.judges.crash_windows import WINDOWS, never_hit
+from pyraft.testing.checkers.state import WINDOWS, never_hit
+from pyraft.testing.faults.corner_cases import CrashAfterSnapshot, CrashBetweenSteps
+from pyraft.testing.faults.replication import CutNewLeader
+from pyraft.testing.runner.batch import Totals, summary
 
 SHORT_LOGS = Config(
     heartbeat_timeout=0.2,

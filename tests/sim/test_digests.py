@@ -18,7 +18,7 @@ import pytest
 from pyraft.config import Config
 from pyraft.testing import SimCluster
 from pyraft.testing import faults as f
-from pyraft.testing.world.sim_policies import PriorityPolicy, RandomPolicy, StickyPolicy
+from pyraft.testing.sim.policies import PriorityPolicy, RandomPolicy, StickyPolicy
 
 FILE = Path(__file__).with_name("digests.json")
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)

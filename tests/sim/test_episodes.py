@@ -11,20 +11,21 @@ import pytest
 from pyraft.config import Config
 from pyraft.configuration import Configuration, Server, Suffrage, encode_configuration
 from pyraft.core import node
-from pyraft.core.roles import candidate, leader
-from pyraft.core.roles.membership_changes import MembershipChanges
+from pyraft.core.leader import leader
+from pyraft.core.leader.membership import MembershipChanges
+from pyraft.core.replication.replicator import Replicator
+from pyraft.core.roles import candidate
 from pyraft.core.rules.election import Ballot, LogPosition, Newborn
-from pyraft.core.threads.replicator import Replicator
 from pyraft.errors import ConfigError
 from pyraft.log import Log, LogType
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.campaign.options import Options
+from pyraft.testing.checkers.availability import can_elect
+from pyraft.testing.checkers.state import Seen
 from pyraft.testing.faults import Crash
-from pyraft.testing.faults.episodes import Episodes, deeds, stories
+from pyraft.testing.faults.episodes import Episodes, actions, scripts
 from pyraft.testing.faults.episodes.stage import Loss, Stage
-from pyraft.testing.faults.restore_faults import restore
-from pyraft.testing.judges.electable import can_elect
-from pyraft.testing.judges.seen import Seen
+from pyraft.testing.faults.restore import restore
+from pyraft.testing.runner.options import Options
 from pyraft.testing.scenario import FaultSpec, draw_scenario, run_scenario
 from tests.compiled_core import replaces_a_part
 
@@ -45,9 +46,9 @@ def play(story, servers=3, config=QUICK):
 # -- with the library as it is -----------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("story", stories.STORIES, ids=lambda story: story.__name__)
+@pytest.mark.parametrize("story", scripts.STORIES, ids=lambda story: story.__name__)
 def test_a_story_ends_well(story, monkeypatch):
-    monkeypatch.setattr(stories, "STORIES", {story: 1})
+    monkeypatch.setattr(scripts, "STORIES", {story: 1})
     with SimCluster(3, 4, config=QUICK, faults=[Episodes(0.03, 0.001)]) as cluster:
         cluster.client(rate=30)
         cluster.run_until(lambda: told(cluster).count(story.__name__.replace("_", " ")) >= 3)
@@ -88,7 +89,7 @@ def test_servers_that_are_lost_with_a_restore_are_replaced_before_the_next_one(
         fault.begin(cluster, Random(0))
         cluster.leader()
         for story in [*before, loss]:
-            monkeypatch.setattr(stories, "STORIES", {story: 1})
+            monkeypatch.setattr(scripts, "STORIES", {story: 1})
             cluster.scheduler.spawn("story", partial(fault.strike, cluster, Random(0))).join()
 
         assert cluster.judge.coverage["disk wiped"] == (servers - len(before) - 1) // 2
@@ -97,7 +98,7 @@ def test_servers_that_are_lost_with_a_restore_are_replaced_before_the_next_one(
 
 
 @pytest.mark.parametrize("servers", [1, 3])
-@pytest.mark.parametrize("beginning", stories.BEGINNINGS, ids=lambda story: story.__name__)
+@pytest.mark.parametrize("beginning", scripts.BEGINNINGS, ids=lambda story: story.__name__)
 def test_a_cluster_begins_though_servers_die_of_it(beginning, servers):
     with SimCluster(servers, 1, config=QUICK) as cluster:
         cluster.scheduler.spawn("story", lambda: beginning(Stage(cluster), Random(0))).join()
@@ -154,9 +155,9 @@ def test_servers_with_long_timeouts_are_given_more_time():
     slow = Config(heartbeat_timeout=10, election_timeout=10, leader_lease_timeout=5)
 
     def story(stage, first):
-        server = deeds.empty_server(stage)
+        server = actions.empty_server(stage)
         stage.lose(server, Loss.CUT_OFF)
-        deeds.add_voter(stage, first, server)
+        actions.add_voter(stage, first, server)
         stage.pause(0.01)
         stage.aftermath.check_rest(stage.well)
         waited.append(stage.cluster.now)
@@ -278,7 +279,7 @@ def test_a_question_that_a_deposed_leader_forgets_is_noticed(monkeypatch):
 
     def story(stage, first):
         stage.lose(first, Loss.DEAF)
-        deeds.add_voter(stage, first, deeds.empty_server(stage))
+        actions.add_voter(stage, first, actions.empty_server(stage))
         stage.pause(0.01)
         stage.aftermath.check_answers()
 
@@ -307,8 +308,8 @@ def test_a_start_that_waits_for_a_leader_to_finish_its_work_is_noticed(monkeypat
 
     def story(stage, first):
         first.raft.barrier(1).result(1)
-        server = deeds.empty_server(stage)
-        deeds.add_voter(stage, first, server)
+        server = actions.empty_server(stage)
+        actions.add_voter(stage, first, server)
         while stage.interrupt(server, 1):
             pass
 

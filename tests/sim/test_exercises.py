@@ -6,35 +6,34 @@ from math import inf
 
 import pytest
 
-from pyraft.core import node
+from pyraft.core import node, read_index
+from pyraft.core.app_rpc import Questions
+from pyraft.core.apply import fsm_runner
+from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.context import NodeContext
-from pyraft.core.roles.peers import Peers
-from pyraft.core.roles.read_rounds import ReadRounds
-from pyraft.core.roles.transfer import Transfers
+from pyraft.core.leader.peers import Peers
+from pyraft.core.leader.read_index import ReadRounds
+from pyraft.core.leader.transfer import Transfers
+from pyraft.core.read_index import Reader
 from pyraft.core.rules import timing
-from pyraft.core.runtime.limits import Limits
-from pyraft.core.runtime.waiting import Waiters
-from pyraft.core.shared.events import SnapshotTaken
-from pyraft.core.shared.leadership import Session
-from pyraft.core.shared.node_log import NodeLog
-from pyraft.core.shared.proposals import ProposalQueue
-from pyraft.core.threads import fsm_runner, reads
-from pyraft.core.threads.fsm_runner import FsmRunner
-from pyraft.core.threads.questions import Questions
-from pyraft.core.threads.reads import Reader
-from pyraft.core.threads.snapshotter import Snapshotter
+from pyraft.core.snapshot.snapshotter import Snapshotter
+from pyraft.core.state.events import SnapshotTaken
+from pyraft.core.state.leadership import Session
+from pyraft.core.state.node_log import NodeLog
+from pyraft.core.state.proposals import ProposalQueue
 from pyraft.errors import RaftShutdownError
 from pyraft.log import LogType
+from pyraft.runtime.limits import Limits
+from pyraft.runtime.waiters import Waiters
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.election_traps import ELECTION_TRAPS, AskFormerLeader, AskNewLeader, LateVotes
-from pyraft.testing.faults.member_traps import MEMBER_TRAPS, CutWithNonvoters, DemotesItself
-from pyraft.testing.faults.plots import Plot
-from pyraft.testing.faults.snapshot_traps import SNAPSHOT_TRAPS, ContradictingSnapshot, SnapshotInTheMiddle
-from pyraft.testing.faults.thread_traps import TRAPS
-from pyraft.testing.judges.crowds import Crowds
-from pyraft.testing.judges.end_checks import EndChecks
-from pyraft.testing.judges.exercises import Exercises
-from pyraft.testing.judges.survival import Survival
+from pyraft.testing.faults.election import ELECTION_TRAPS, AskFormerLeader, AskNewLeader, LateVotes
+from pyraft.testing.faults.membership import MEMBER_TRAPS, CutWithNonvoters, DemotesItself
+from pyraft.testing.faults.snapshot import SNAPSHOT_TRAPS, ContradictingSnapshot, SnapshotInTheMiddle
+from pyraft.testing.faults.targeted import Plot
+from pyraft.testing.faults.threads import TRAPS
+from pyraft.testing.liveness.final import EndChecks
+from pyraft.testing.liveness.latency import Crowds, Exercises
+from pyraft.testing.liveness.leadership import Survival
 from pyraft.testing.sim_kv import encode_command
 from tests.compiled_core import replaces_a_part
 
@@ -286,7 +285,7 @@ def test_a_leader_that_begins_anew_with_every_question(cluster, monkeypatch):
 def test_a_question_that_is_cut_to_the_least_patient_reader(cluster, monkeypatch):
     leader = cluster.leader()
     cluster.run(0.5)
-    monkeypatch.setattr(reads, "max", min, raising=False)
+    monkeypatch.setattr(read_index, "max", min, raising=False)
     others = [server for server in cluster.servers.values() if server is not leader]
 
     with pytest.raises(

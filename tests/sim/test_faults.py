@@ -12,7 +12,11 @@ from pyraft.errors import ConfigError, CorruptStoreError
 from pyraft.fsm import BatchingFSM
 from pyraft.log import Log
 from pyraft.testing import KvFsm, SimCluster, Violation, draw_faults
-from pyraft.testing.faults.adversaries import (
+from pyraft.testing.faults.disk import LostDisk
+from pyraft.testing.faults.network import BridgePartition, FlappingPartition, HalfDeafLeader
+from pyraft.testing.faults.process import FreezeAll, HeldAfterClockRead, RaisingFsm, RestartStorm, SlowRestart
+from pyraft.testing.faults.profiles import EXPERIMENTS, KINDS, PROFILES, by_name
+from pyraft.testing.faults.replication import (
     CrashBeforeAck,
     CrashInSnapshot,
     CrashWithUncommitted,
@@ -24,17 +28,12 @@ from pyraft.testing.faults.adversaries import (
     ThawAtCommit,
     TwoLogs,
 )
-from pyraft.testing.faults.crashes import FreezeAll, RestartStorm, SlowRestart
-from pyraft.testing.faults.disks import LostDisk
-from pyraft.testing.faults.fault_mix import EXPERIMENTS, KINDS, PROFILES, by_name
-from pyraft.testing.faults.networks import BridgePartition, FlappingPartition, HalfDeafLeader
-from pyraft.testing.faults.programs import HeldAfterClockRead, RaisingFsm
+from pyraft.testing.sim.disk import SimDisk
+from pyraft.testing.sim.runtime import SimRuntime
+from pyraft.testing.sim.scheduler import Scheduler
+from pyraft.testing.sim.stores import SimStore
+from pyraft.testing.sim.tasks import Group
 from pyraft.testing.sim_kv import CommandRefused, encode_command
-from pyraft.testing.world.scheduler import Scheduler
-from pyraft.testing.world.sim_disk import SimDisk
-from pyraft.testing.world.sim_runtime import SimRuntime
-from pyraft.testing.world.sim_store import SimStore
-from pyraft.testing.world.tasks import Group
 
 
 @pytest.fixture

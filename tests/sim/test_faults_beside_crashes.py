@@ -13,7 +13,7 @@ import pytest
 
 from pyraft import Raft
 from pyraft.testing import SimCluster
-from pyraft.testing.faults.plots import Adversary
+from pyraft.testing.faults.targeted import Adversary
 from pyraft.testing.scenario import KIND_OF
 
 LOOKS = ("state", "term", "last_index", "commit_index", "applied_index")

@@ -6,13 +6,13 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.core.rules.election import Ballot
-from pyraft.core.rules.lineage import Lineage, Mark, encode_lineage
-from pyraft.core.shared.state import BALLOT_KEY, encode_ballot
+from pyraft.core.rules.log_checksum import Lineage, Mark, encode_lineage
+from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
 from pyraft.log import Log
 from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
 from pyraft.testing import SimCluster
-from pyraft.testing.faults.foreign_disks import DifferingEntry, OtherClustersDisk
-from pyraft.testing.judges.stranger_watch import StrangerWatch
+from pyraft.testing.checkers.membership import StrangerWatch
+from pyraft.testing.faults.foreign_logs import DifferingEntry, OtherClustersDisk
 from tests.logs import entries
 
 SHORT_LOG = Config(snapshot_threshold=20, snapshot_interval=0.2, trailing_logs=3)

@@ -11,8 +11,8 @@ import pytest
 
 from pyraft.testing import KvFsm, SimCluster
 from pyraft.testing.scenario import Scenario, run_scenario
+from pyraft.testing.sim.tasks import SimulationError
 from pyraft.testing.sim_kv import encode_command
-from pyraft.testing.world.tasks import SimulationError
 
 pytestmark = pytest.mark.skipif(sys.gettrace() is not None, reason="under a tracer tasks have threads")
 

@@ -7,14 +7,14 @@ from random import Random
 import pytest
 
 from pyraft.config import Config
-from pyraft.core import installing
+from pyraft.core import install_snapshot
 from pyraft.core.context import NodeContext
-from pyraft.core.shared.node_log import NodeLog
+from pyraft.core.state.node_log import NodeLog
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.judges import half_done
-from pyraft.testing.judges.crash_windows import WINDOWS
-from pyraft.testing.judges.end_checks import EndChecks
-from pyraft.testing.judges.half_done import HalfDone
+from pyraft.testing.checkers.state import WINDOWS
+from pyraft.testing.liveness import crash_recovery
+from pyraft.testing.liveness.crash_recovery import HalfDone
+from pyraft.testing.liveness.final import EndChecks
 from tests.compiled_core import replaces_a_part
 
 NO_TRAILING_LOGS = Config(trailing_logs=0)
@@ -69,13 +69,13 @@ def test_a_start_that_does_not_go_on_with_a_compaction(cluster, monkeypatch):
 
 
 def test_a_snapshot_of_the_leaders_behind_which_the_old_log_is_kept(cluster, monkeypatch):
-    compact, grow_up, installed = NodeContext.compact, installing.grow_up, []
-    monkeypatch.setattr(installing, "grow_up", lambda node: grow_up(node) or installed.append(node))
+    compact, grow_up, installed = NodeContext.compact, install_snapshot.grow_up, []
+    monkeypatch.setattr(install_snapshot, "grow_up", lambda node: grow_up(node) or installed.append(node))
     monkeypatch.setattr(
         NodeContext, "compact", lambda node: installed.remove(node) if node in installed else compact(node)
     )
 
-    monkeypatch.setattr(half_done, "_OR_NONE", [None])
+    monkeypatch.setattr(crash_recovery, "_OR_NONE", [None])
     exercise = HalfDone(cluster)
     exercise._has_it_all(cluster.leader(), Random(1))
     cluster.scheduler.unhold(exercise)

@@ -8,16 +8,17 @@ import logging
 import pytest
 
 from pyraft.configuration import Configuration
+from pyraft.core.apply.fsm_runner import FsmRunner
+from pyraft.core.leader import inflight
+from pyraft.core.leader.check_quorum import Lease
 from pyraft.core.node import Node
-from pyraft.core.roles import candidate, committing
+from pyraft.core.replication.heartbeat import Heartbeat
+from pyraft.core.replication.replicator import Replicator
+from pyraft.core.roles import candidate
 from pyraft.core.roles.follower import Follower
-from pyraft.core.roles.lease import Lease
 from pyraft.core.rules.election import Ballot
-from pyraft.core.shared.events import NodeFailed
-from pyraft.core.shared.state import NodeState, RaftState
-from pyraft.core.threads.fsm_runner import FsmRunner
-from pyraft.core.threads.heartbeat import Heartbeat
-from pyraft.core.threads.replicator import Replicator
+from pyraft.core.state.events import NodeFailed
+from pyraft.core.state.node_state import NodeState, RaftState
 from pyraft.errors import ConfigError, NotLeaderError, StorageError
 from pyraft.futures import IndexFuture, RaftFuture
 from pyraft.log import Log, LogType
@@ -31,13 +32,13 @@ from pyraft.messages import (
 )
 from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.restore_faults import restore
-from pyraft.testing.judges.coverage import SITUATIONS, Coverage, never_reached
-from pyraft.testing.judges.log_watch import DiskLog
-from pyraft.testing.judges.restore_watch import RestoreWatch
+from pyraft.testing.checkers.coverage import SITUATIONS, Coverage, never_reached
+from pyraft.testing.checkers.fsm import RestoreWatch
+from pyraft.testing.checkers.state import DiskLog
+from pyraft.testing.faults.restore import restore
+from pyraft.testing.harness.workload import Outcome
+from pyraft.testing.sim.disk import StoredSnapshot, Transaction
 from pyraft.testing.sim_kv import encode_command
-from pyraft.testing.world.sim_clients import Outcome
-from pyraft.testing.world.sim_disk import StoredSnapshot, Transaction
 from tests.compiled_core import replaces_a_part
 
 PUT = encode_command("x", ("put", "1"))
@@ -297,7 +298,7 @@ def test_a_candidate_that_wins_with_its_own_vote(start, monkeypatch):
 @replaces_a_part
 def test_a_leader_that_commits_entries_of_older_terms_by_counting(start, monkeypatch):
     monkeypatch.setattr(
-        committing,
+        inflight,
         "leader_commit_index",
         lambda now, matched, first: max(now, sorted(matched)[(len(matched) - 1) // 2]),
     )
@@ -307,7 +308,7 @@ def test_a_leader_that_commits_entries_of_older_terms_by_counting(start, monkeyp
 
 @replaces_a_part
 def test_a_leader_that_commits_what_is_on_too_few_disks(start, monkeypatch):
-    monkeypatch.setattr(committing, "leader_commit_index", lambda now, matched, first: max(matched))
+    monkeypatch.setattr(inflight, "leader_commit_index", lambda now, matched, first: max(matched))
 
     condemned(start(servers=5), "I6", "disks only", 5)
 
@@ -581,7 +582,7 @@ def test_an_error_that_is_logged(busy, monkeypatch):
     beat = Heartbeat._beat
 
     def complain(self):
-        logging.getLogger("pyraft.core.threads.heartbeat").error("this should not %s", "be")
+        logging.getLogger("pyraft.core.replication.heartbeat").error("this should not %s", "be")
         beat(self)
 
     monkeypatch.setattr(Heartbeat, "_beat", complain)

@@ -13,14 +13,14 @@ import pytest
 from pyraft import Config, EnqueueTimeoutError
 from pyraft.configuration import Configuration
 from pyraft.core import rpc_handlers
-from pyraft.core.shared.promise import Promise
-from pyraft.core.threads.fsm_runner import FsmRunner
-from pyraft.core.threads.trials import Trial
+from pyraft.core.apply.fsm_runner import FsmRunner
+from pyraft.core.apply.staged_restore import Trial
+from pyraft.core.state.lease_grant import Promise
 from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.election_traps import _ask_all, _has_begun
-from pyraft.testing.faults.lease_traps import _let_stand
-from pyraft.testing.faults.plots import _others, leads
+from pyraft.testing.faults.election import _ask_all, _has_begun
+from pyraft.testing.faults.lease import _let_stand
+from pyraft.testing.faults.targeted import _others, leads
 from tests.compiled_core import replaces_a_part
 
 pytestmark = replaces_a_part

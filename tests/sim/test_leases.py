@@ -7,20 +7,20 @@ from math import inf
 import pytest
 
 from pyraft import Config, raft
-from pyraft.core import promising
-from pyraft.core.leases import has_lease
+from pyraft.core import read_lease
+from pyraft.core.leader.transfer import Transfers
+from pyraft.core.read_lease import has_lease
 from pyraft.core.roles import candidate
-from pyraft.core.roles.transfer import Transfers
-from pyraft.core.shared.promise import Promise
+from pyraft.core.state.lease_grant import Promise
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.lease_traps import (
+from pyraft.testing.faults.lease import (
     HeldReaders,
     LateTransfer,
     RestartedVoters,
     SleepingLeader,
     StandsByItself,
 )
-from pyraft.testing.world.sim_runtime import SimRuntime
+from pyraft.testing.sim.runtime import SimRuntime
 
 QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, lease_reads=True)
 
@@ -47,7 +47,7 @@ def count_by_a_clock_that_sleeps(monkeypatch):
 def hear_whoever_was_told_to_stand(monkeypatch):
     """As without promises, and with a lease that a handover does not end."""
     monkeypatch.setattr(Transfers, "_are_voters_free", lambda transfers, target: True)
-    monkeypatch.setattr(promising, "is_free_to_elect", lambda node, id: True)
+    monkeypatch.setattr(read_lease, "is_free_to_elect", lambda node, id: True)
     monkeypatch.setattr(Promise, "begin_electing", lambda promise, id: True)
 
 

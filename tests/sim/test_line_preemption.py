@@ -13,13 +13,13 @@ import pytest
 import pyraft
 from pyraft.log import Log
 from pyraft.testing import SimCluster
-from pyraft.testing.world import line_preemption
-from pyraft.testing.world.line_preemption import is_production
-from pyraft.testing.world.scheduler import Scheduler
-from pyraft.testing.world.sim_disk import SimDisk
-from pyraft.testing.world.sim_policies import RandomPolicy
-from pyraft.testing.world.sim_runtime import SimRuntime
-from pyraft.testing.world.sim_store import SimStore
+from pyraft.testing.sim import line_preemption
+from pyraft.testing.sim.disk import SimDisk
+from pyraft.testing.sim.line_preemption import is_production
+from pyraft.testing.sim.policies import RandomPolicy
+from pyraft.testing.sim.runtime import SimRuntime
+from pyraft.testing.sim.scheduler import Scheduler
+from pyraft.testing.sim.stores import SimStore
 from tests.compiled_core import replaces_a_part
 
 SOURCE = """

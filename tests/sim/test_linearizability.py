@@ -7,7 +7,7 @@ import random
 import pytest
 
 from pyraft.testing import Operation, SimCluster, Violation, check_linearizable
-from pyraft.testing.judges.linearizability import Undecided
+from pyraft.testing.checkers.linearizability import Undecided
 from pyraft.testing.sim_kv import KvModel
 
 

@@ -6,20 +6,20 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.configuration import Configuration, Server
-from pyraft.core.roles import membership_changes
-from pyraft.core.roles.committing import Committing
-from pyraft.core.roles.leader import Leader
-from pyraft.core.roles.lease import Lease
-from pyraft.core.roles.read_rounds import ReadRounds
-from pyraft.core.roles.transfer import Transfers
+from pyraft.core.apply.fsm_runner import FsmRunner
+from pyraft.core.leader import membership
+from pyraft.core.leader.check_quorum import Lease
+from pyraft.core.leader.inflight import Committing
+from pyraft.core.leader.leader import Leader
+from pyraft.core.leader.read_index import ReadRounds
+from pyraft.core.leader.transfer import Transfers
 from pyraft.core.rules.membership import Configurations
-from pyraft.core.threads.fsm_runner import FsmRunner
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.member_faults import AskAtThaw
-from pyraft.testing.judges.punctuality import Timekeeper
-from pyraft.testing.judges.question_watch import Kind
+from pyraft.testing.checkers.futures import Kind
+from pyraft.testing.checkers.timing import Timekeeper
+from pyraft.testing.faults.membership import AskAtThaw
+from pyraft.testing.harness.calls import ask
 from pyraft.testing.sim_kv import encode_command
-from pyraft.testing.world.asking import ask
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 PUT = encode_command("x", ("put", "1"))
@@ -129,7 +129,7 @@ def test_a_change_of_two_voters_at_once(cluster, monkeypatch):
     def twice(current, index, change):
         return Configuration((*current.servers, Server("n8", "n8:1"), Server("n9", "n9:1")))
 
-    monkeypatch.setattr(membership_changes, "next_configuration", twice)
+    monkeypatch.setattr(membership, "next_configuration", twice)
 
     cluster.leader().raft.add_nonvoter("n8", "n8:1")
 

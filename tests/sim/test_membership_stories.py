@@ -9,7 +9,7 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.configuration import Suffrage
-from pyraft.core.shared.state import RaftState
+from pyraft.core.state.node_state import RaftState
 from pyraft.errors import (
     ConfigError,
     EnqueueTimeoutError,
@@ -21,7 +21,7 @@ from pyraft.errors import (
     ReadTimeoutError,
 )
 from pyraft.testing import KvFsm, SimCluster
-from pyraft.testing.faults.member_faults import Churn, Reads, Transfers, _add_twin
+from pyraft.testing.faults.membership import Churn, Reads, Transfers, _add_twin
 from pyraft.testing.sim_kv import encode_command
 
 ONE_BY_ONE = {"max_append_entries": 4, "max_inflight_appends": 1}

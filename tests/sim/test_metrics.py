@@ -6,7 +6,7 @@ from pyraft.config import Config
 from pyraft.metrics import COUNTER, HISTOGRAM, METRICS
 from pyraft.testing import SimCluster
 from pyraft.testing import faults as f
-from pyraft.testing.faults.member_faults import Reads
+from pyraft.testing.faults.membership import Reads
 
 NEVER = {
     "foreign_logs_total": "no server here has another log: test_foreign_disks.py",

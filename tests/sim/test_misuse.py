@@ -21,11 +21,11 @@ from time import monotonic
 
 import pytest
 
-from pyraft.core.runtime.threads import ThreadRuntime
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.testing import KvFsm, SimCluster, SimulationError
+from pyraft.testing.sim.scheduler import Scheduler
+from pyraft.testing.sim.tasks import SimTask
 from pyraft.testing.sim_kv import encode_command
-from pyraft.testing.world.scheduler import Scheduler
-from pyraft.testing.world.tasks import SimTask
 
 HERE = Path(__file__).name
 OUTSIDE = queue.SimpleQueue(), queue.Queue(), threading.Lock(), threading.Event()

@@ -30,7 +30,9 @@ def test_fits_the_library_and_has_no_stale_references(mutant):
 
 def with_code(code: str) -> Mutant:
     """Return a mutant that adds ``code`` to the top of a module which every server imports."""
-    return Mutant("added", "core/shared/state.py", "import struct\n", f"import struct\n{code}\n", "nothing")
+    return Mutant(
+        "added", "core/state/node_state.py", "import struct\n", f"import struct\n{code}\n", "nothing"
+    )
 
 
 @pytest.mark.parametrize(
@@ -51,7 +53,7 @@ def test_stale_references_are_found_without_running_the_mutant(code, problems):
 
 
 def test_a_mutant_that_removes_a_needed_import_is_stale():
-    mutant = Mutant("removed", "core/shared/state.py", "import struct\n", "", "nothing")
+    mutant = Mutant("removed", "core/state/node_state.py", "import struct\n", "", "nothing")
 
     assert stale_references(mutant) == ["undefined name struct"]
 
@@ -103,7 +105,7 @@ def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(capsys):
 def test_an_edit_must_fit_exactly_once():
     for before in ("this text is nowhere", "import"):
         with pytest.raises(DoesNotFitError, match=r"state\.py holds the text to replace"):
-            mutated_files(Mutant("wrong", "core/shared/state.py", before, "", "nothing"))
+            mutated_files(Mutant("wrong", "core/state/node_state.py", before, "", "nothing"))
 
 
 @pytest.mark.slow
@@ -120,7 +122,7 @@ def test_is_caught_within_few_seeds():
 @pytest.mark.slow
 def test_what_changes_nothing_is_not_caught():
     harmless = Mutant(
-        "harmless", "core/shared/state.py", "import struct\n", "import struct  # as before\n", "nothing"
+        "harmless", "core/state/node_state.py", "import struct\n", "import struct  # as before\n", "nothing"
     )
     runner = Runner([harmless], most_seeds=QUICK_SEED + 1, seconds=1.0, jobs=1)
     runner.records["harmless"].tried = QUICK_SEED

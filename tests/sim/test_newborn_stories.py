@@ -7,7 +7,7 @@ import pytest
 from pyraft.config import Config
 from pyraft.messages import AppendEntriesRequest
 from pyraft.testing import SimCluster
-from pyraft.testing.faults.plots import leads
+from pyraft.testing.faults.targeted import leads
 from pyraft.testing.sim_kv import encode_command
 
 

@@ -8,11 +8,11 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.core import rpc_handlers
+from pyraft.core.leader.peers import Peers
+from pyraft.core.leader.transfer import Transfers
 from pyraft.core.roles.follower import Follower
-from pyraft.core.roles.peers import Peers
-from pyraft.core.roles.transfer import Transfers
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.judges.offices import Offices
+from pyraft.testing.liveness.leadership import Offices
 
 QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, pre_vote=False)
 

@@ -8,12 +8,12 @@ import pytest
 
 from pyraft import Config, LeadershipLostError, RaftShutdownError, ReadTimeoutError
 from pyraft.configuration import Configuration
-from pyraft.core.threads.fsm_runner import FsmRunner
+from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.member_faults import Reads
-from pyraft.testing.faults.plots import _others
-from pyraft.testing.faults.restore_faults import restore as restore_judged
+from pyraft.testing.faults.membership import Reads
+from pyraft.testing.faults.restore import restore as restore_judged
+from pyraft.testing.faults.targeted import _others
 from pyraft.testing.sim_kv import encode_command
 from tests.compiled_core import replaces_a_part
 

@@ -17,9 +17,9 @@ from pyraft.messages import (
     RpcHeader,
 )
 from pyraft.testing import SimCluster
-from pyraft.testing.judges.refusals import Refusals
-from pyraft.testing.judges.survival import Survival
-from pyraft.testing.judges.violation import Violation
+from pyraft.testing.checkers.election import Refusals
+from pyraft.testing.liveness.leadership import Survival
+from pyraft.testing.sim.violation import Violation
 from tests.compiled_core import replaces_a_part
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from pyraft.core.rules.election import Ballot
-from pyraft.core.shared import state
+from pyraft.core.state import node_state
 from pyraft.testing.scenario import load_scenario, run_scenario
 
 STORIES = sorted((Path(__file__).parent / "regressions").glob("*.json"))
@@ -26,8 +26,8 @@ def test_the_story_ends_well(path):
 
 
 def test_a_story_ends_badly_where_its_bug_is(monkeypatch):
-    load = state.load_ballot
-    monkeypatch.setattr(state, "load_ballot", lambda store: Ballot(load(store).term))
+    load = node_state.load_ballot
+    monkeypatch.setattr(node_state, "load_ballot", lambda store: Ballot(load(store).term))
     path = Path(__file__).parent / "regressions" / "a-vote-survives-a-power-cut.json"
 
     assert run_scenario(load_scenario(path)).promise == "I8"

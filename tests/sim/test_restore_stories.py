@@ -12,15 +12,15 @@ import pytest
 from pyraft.config import Config
 from pyraft.configuration import Configuration
 from pyraft.core import rpc_handlers
-from pyraft.core.roles.appending import Appending
+from pyraft.core.leader.append import Appending
 from pyraft.errors import CorruptStoreError, LeadershipLostError, LogNotFoundError, ReadTimeoutError
 from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.adversaries import TwoLogs
-from pyraft.testing.faults.disks import DamagedSnapshot, LostDisk
-from pyraft.testing.faults.restore_faults import Restores, restore
+from pyraft.testing.faults.disk import DamagedSnapshot, LostDisk
+from pyraft.testing.faults.replication import TwoLogs
+from pyraft.testing.faults.restore import Restores, restore
+from pyraft.testing.sim.disk import StoredSnapshot
 from pyraft.testing.sim_kv import encode_command
-from pyraft.testing.world.sim_disk import StoredSnapshot
 from tests.compiled_core import replaces_a_part
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)

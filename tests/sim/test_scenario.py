@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from pyraft.errors import ConfigError
 from pyraft.testing import KvFsm
-from pyraft.testing.campaign.recorder import Recorder
-from pyraft.testing.faults.fault_mix import KINDS
+from pyraft.testing.faults.profiles import KINDS
+from pyraft.testing.harness.trace import Recorder
 from pyraft.testing.scenario import (
     ClientSpec,
     FaultSpec,
@@ -22,7 +22,7 @@ from pyraft.testing.scenario import (
     load_scenario,
     run_scenario,
 )
-from pyraft.testing.world import workers
+from pyraft.testing.sim import threads as workers
 
 NUMBERS = st.lists(st.integers(0, 500), max_size=5).map(lambda numbers: tuple(sorted(set(numbers))))
 SECONDS = st.floats(0.001, 1000.0)

@@ -7,11 +7,11 @@ import pytest
 from pyraft.errors import CorruptStoreError, StorageError, StoreFullError
 from pyraft.log import Log
 from pyraft.testing import check_log_store
-from pyraft.testing.world.scheduler import Scheduler
-from pyraft.testing.world.sim_disk import SimDisk
-from pyraft.testing.world.sim_runtime import SimRuntime
-from pyraft.testing.world.sim_store import SimStore
-from pyraft.testing.world.tasks import Group, Killed, ServerDownError
+from pyraft.testing.sim.disk import SimDisk
+from pyraft.testing.sim.runtime import SimRuntime
+from pyraft.testing.sim.scheduler import Scheduler
+from pyraft.testing.sim.stores import SimStore
+from pyraft.testing.sim.tasks import Group, Killed, ServerDownError
 
 
 @pytest.fixture

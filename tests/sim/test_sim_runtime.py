@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pyraft.testing.world.scheduler import Scheduler
+from pyraft.testing.sim.scheduler import Scheduler
 
 
 @pytest.fixture

@@ -14,13 +14,13 @@ from pyraft.configuration import Configuration, Server
 from pyraft.errors import RaftError, TransportError
 from pyraft.messages import InstallSnapshotRequest, InstallSnapshotResponse, RpcHeader
 from pyraft.testing import check_snapshot_store
-from pyraft.testing.world.scheduler import Scheduler
-from pyraft.testing.world.sim_disk import SimDisk
-from pyraft.testing.world.sim_network import SimNetwork, SimTransport
-from pyraft.testing.world.sim_runtime import SimRuntime
-from pyraft.testing.world.sim_snapshots import SimSnapshotStore
-from pyraft.testing.world.tasks import Group
-from pyraft.transport._parts.snapshot_stream import PATIENCE_SECONDS
+from pyraft.testing.sim.disk import SimDisk
+from pyraft.testing.sim.network import SimNetwork, SimTransport
+from pyraft.testing.sim.runtime import SimRuntime
+from pyraft.testing.sim.scheduler import Scheduler
+from pyraft.testing.sim.stores import SimSnapshotStore
+from pyraft.testing.sim.tasks import Group
+from pyraft.transport._snapshot_stream import PATIENCE_SECONDS
 
 MEMBERS = Configuration.of_voters({"a": "a:1", "b": "b:1"})
 ANSWER = InstallSnapshotResponse(RpcHeader("b", "b:1"), 7, True)

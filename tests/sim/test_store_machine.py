@@ -27,12 +27,12 @@ from hypothesis.stateful import (
 from pyraft.errors import RaftError
 from pyraft.log import Log, LogType
 from pyraft.logstore import LMDBStore
-from pyraft.logstore._parts.records import LARGEST_INDEX
-from pyraft.testing.world.scheduler import Scheduler
-from pyraft.testing.world.sim_disk import SimDisk
-from pyraft.testing.world.sim_runtime import SimRuntime
-from pyraft.testing.world.sim_store import SimStore
-from pyraft.testing.world.tasks import Group
+from pyraft.logstore._lmdb.records import LARGEST_INDEX
+from pyraft.testing.sim.disk import SimDisk
+from pyraft.testing.sim.runtime import SimRuntime
+from pyraft.testing.sim.scheduler import Scheduler
+from pyraft.testing.sim.stores import SimStore
+from pyraft.testing.sim.tasks import Group
 
 INDEXES = st.integers(1, 30)
 SIZES = st.sampled_from([0, 1, 10, 300, 3000])

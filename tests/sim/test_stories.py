@@ -11,7 +11,7 @@ from pyraft.errors import ConfigError, ReadTimeoutError
 from pyraft.messages import InstallSnapshotRequest
 from pyraft.testing import KvFsm, SimCluster
 from pyraft.testing.sim_kv import encode_command
-from pyraft.transport._parts.snapshot_stream import DEAD_SECONDS
+from pyraft.transport._snapshot_stream import DEAD_SECONDS
 
 
 @pytest.fixture

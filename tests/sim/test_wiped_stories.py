@@ -9,13 +9,13 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.core.node import Node
-from pyraft.core.roles.asking_again import AskingAgain
+from pyraft.core.roles.follower import AskingAgain
 from pyraft.core.rules.membership import Standing
-from pyraft.core.shared.events import StandingHeard
+from pyraft.core.state.events import StandingHeard
 from pyraft.errors import TransportError
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.plots import leads
-from pyraft.testing.judges.end_checks import EndChecks
+from pyraft.testing.faults.targeted import leads
+from pyraft.testing.liveness.final import EndChecks
 from pyraft.testing.sim_kv import encode_command
 from tests.compiled_core import replaces_a_part
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pyraft.snapshots._parts import crc64 as module
-from pyraft.snapshots._parts.crc64 import crc64, crc64_by_folding, crc64_by_table, crc64_of_liblzma
+from pyraft.snapshots import _crc64 as module
+from pyraft.snapshots._crc64 import crc64, crc64_by_folding, crc64_by_table, crc64_of_liblzma
 
 WAYS = [crc64, crc64_by_table, crc64_by_folding]
 if crc64_of_liblzma() is not None:

@@ -19,8 +19,9 @@ from pyraft.errors import (
     StoreFullError,
 )
 from pyraft.snapshots import FileSnapshotStore, SnapshotMeta, SnapshotStore, file_store
-from pyraft.snapshots._parts import file_sink, snapshot_folder
-from pyraft.snapshots._parts.checked_reader import PIECE_BYTES
+from pyraft.snapshots._file import meta as snapshot_folder
+from pyraft.snapshots._file import sink as file_sink
+from pyraft.snapshots._file.reader import PIECE_BYTES
 from tests.snapshots.snaps import (
     CONFIGURATION,
     TRANSPORT,

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from pyraft.snapshots import FileSnapshotStore
-from pyraft.snapshots._parts import file_sink
+from pyraft.snapshots._file import sink as file_sink
 from tests.snapshots.snaps import begin, ids, read, take
 
 STATE = bytes(range(250)) * 2  # two pieces and a half

@@ -8,8 +8,8 @@ import pytest
 
 from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.snapshots import SnapshotMeta
-from pyraft.snapshots._parts.crc64 import crc64_by_table
-from pyraft.snapshots._parts.meta_json import decode_meta, encode_meta
+from pyraft.snapshots._crc64 import crc64_by_table
+from pyraft.snapshots._file.meta import decode_meta, encode_meta
 from tests.snapshots.snaps import without_own_crc
 
 GOLDEN = sorted((Path(__file__).parent / "golden" / "snapshots").iterdir())

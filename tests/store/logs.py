@@ -1,7 +1,7 @@
 """Commands as a server applies them."""
 
 from pyraft import Log
-from pyraft.testing.checks.captured import captured_bytes
+from pyraft.testing.conformance.common import captured_bytes
 
 
 def feed(fsm, *commands, first=None, term=1):

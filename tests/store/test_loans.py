@@ -6,7 +6,7 @@ import random
 import pytest
 
 from pyraft import CommandFailedError, ConflictError, Sessions, StateFullError, Store
-from pyraft.store import Holder, Lending, Loan, commands, read_answer, shelves
+from pyraft.store import Holder, Lending, Loan, commands, read_answer, semaphores
 from pyraft.store.extensions import do, end_session, open_session
 from tests.store.logs import state_of
 from tests.store.test_sessions import Cluster
@@ -65,7 +65,9 @@ def test_people_see_first_what_most_wait_for(clients):
 
     busy, *others = clients.store.busiest(most_people=1)
 
-    assert busy == Lending("busy", 2, 0, 2, 2, [shelves.Asker(ann, b"ann")], [shelves.Asker(bob, b"bob")])
+    assert busy == Lending(
+        "busy", 2, 0, 2, 2, [semaphores.Asker(ann, b"ann")], [semaphores.Asker(bob, b"bob")]
+    )
     assert [(one.shelf, one.slots, one.free, one.lent) for one in others] == [
         ("free", 2, 1, 1),
         ("queue", 0, 1, 0),
@@ -289,7 +291,7 @@ def test_everything_is_gone_in_the_end():
 
     assert clients.store.sizes() == Store().sizes()
     assert read_answer(clients.answer(do(), commands.write({}, ["none"]))) == 0
-    assert shelves.Shelves().captured() == []
+    assert semaphores.Shelves().captured() == []
 
 
 def test_a_conflict_over_very_many_long_keys_is_told_as_one(clients):

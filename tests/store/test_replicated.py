@@ -20,7 +20,7 @@ from pyraft import (
 )
 from pyraft.store import answer_query, check_command, encode_call, read_answer
 from pyraft.store.extensions import do
-from pyraft.store.plain import _pack, _unpack
+from pyraft.store.replicated_state import _pack, _unpack
 from pyraft.testing import SimCluster, check_fsm
 from tests.ports import free_addresses
 from tests.store.logs import state_of

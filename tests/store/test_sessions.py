@@ -25,7 +25,7 @@ from pyraft import (
     Store,
 )
 from pyraft.store import commands, pack_answer, pack_refusal, read_answer, session_of
-from pyraft.store.answers import was_not_admitted
+from pyraft.store.codec import was_not_admitted
 from pyraft.store.extensions import do, end_session, open_session, set_limit
 from pyraft.testing import check_fsm
 from tests.store.logs import feed, state_of

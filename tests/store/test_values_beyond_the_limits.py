@@ -22,10 +22,18 @@ from pyraft import (
     command,
     query,
 )
-from pyraft.store import answer_query, check_command, commands, encode_call, extensions, plain, read_answer
+from pyraft.store import (
+    answer_query,
+    check_command,
+    commands,
+    encode_call,
+    extensions,
+    read_answer,
+    replicated_state,
+)
+from pyraft.store.codec import pack, unpack
 from pyraft.store.limits import MAX_CONTAINERS, MAX_DEPTH, MAX_VALUES
 from pyraft.store.nesting import unpack_nested
-from pyraft.store.packing import pack, unpack
 from tests.store.logs import state_of
 
 
@@ -142,7 +150,7 @@ def test_an_extension_that_is_already_in_the_log_is_applied_and_survives_a_snaps
         assert documents.apply(Log(1, 1, data=raw_put(msgpack.packb(body)))) == body
         assert repr(restored(documents).documents) == repr({"a": body})
     state = {"a": ({value}, frozenset({(value, 1 << 70)}), (), set())}
-    assert repr(plain.unpack_state(plain.pack_state(state))) == repr(state)
+    assert repr(replicated_state.unpack_state(replicated_state.pack_state(state))) == repr(state)
 
 
 def test_a_snapshot_that_an_older_version_wrote_with_an_extension_is_restored():
@@ -207,12 +215,12 @@ def test_state_that_commands_have_nested_deeply_survives_a_snapshot(wrap, depth)
 
 def test_deep_state_has_the_same_format_as_shallow_state():
     state = {"a": [(1, {2, "b", (3,)}, frozenset()), {(): 1 << 70, "\ud800": b""}, None, 0.5]}
-    packed = plain.pack_state({**state, "z": nested(1500)})
+    packed = replicated_state.pack_state({**state, "z": nested(1500)})
 
-    assert packed == b"\x82" + plain.pack_state(state)[1:] + b"\xa1z" + b"\x91" * 1500 + b"\xc0"
-    assert plain.unpack_state(packed)["a"] == state["a"]
+    assert packed == b"\x82" + replicated_state.pack_state(state)[1:] + b"\xa1z" + b"\x91" * 1500 + b"\xc0"
+    assert replicated_state.unpack_state(packed)["a"] == state["a"]
     with pytest.raises(ValueError, match="incomplete"):
-        plain.unpack_state(packed[:-1])
+        replicated_state.unpack_state(packed[:-1])
 
 
 def test_a_list_that_is_shared_below_a_nan_key_or_many_tuples_is_restored_as_one():
@@ -220,7 +228,7 @@ def test_a_list_that_is_shared_below_a_nan_key_or_many_tuples_is_restored_as_one
     deep = nested(1100, lambda inner: (shared if inner is None else inner,))
     state = {"deep": deep, "nan": {float("nan"): [], float("nan"): shared}, "plain": shared}
 
-    state = plain.unpack_state(plain.pack_state(state))
+    state = replicated_state.unpack_state(replicated_state.pack_state(state))
 
     bottom = state["deep"]
     while type(bottom) is tuple:

@@ -16,10 +16,10 @@ from pyraft.testing import (
     check_linearizable,
     draw_faults,
 )
-from pyraft.testing.faults.crashes import Crash
-from pyraft.testing.faults.networks import Partition
+from pyraft.testing.faults.network import Partition
+from pyraft.testing.faults.process import Crash
+from pyraft.testing.sim.policies import PriorityPolicy, RandomPolicy, StickyPolicy
 from pyraft.testing.sim_kv import KvModel
-from pyraft.testing.world.sim_policies import PriorityPolicy, RandomPolicy, StickyPolicy
 from tests.testing.simulated import Adder
 
 

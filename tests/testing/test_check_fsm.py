@@ -22,7 +22,7 @@ import pytest
 
 from pyraft import FSM, BatchingFSM, ConfigError, FSMSnapshot
 from pyraft.testing import KvFsm, check_fsm
-from pyraft.testing.campaign.describe import describe
+from pyraft.testing.conformance.common import describe
 from pyraft.testing.sim_kv import encode_command
 
 # By its full name: the package exports the function under the same one.

@@ -7,11 +7,11 @@ import re
 import pytest
 
 from pyraft.core.rules.election import Ballot
-from pyraft.core.shared import state
+from pyraft.core.state import node_state
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.__main__ import main
-from pyraft.testing.campaign.replay import story
-from pyraft.testing.campaign.shrink import shrink, size_of
+from pyraft.testing.runner.replay import story
+from pyraft.testing.runner.shrink import shrink, size_of
 from pyraft.testing.scenario import ClientSpec, FaultSpec, Scenario, load_scenario, run_scenario
 
 FORGETFUL = ["--fsm", "tests.testing.simulated:ForgetfulFsm"]
@@ -30,8 +30,8 @@ CRASHES = Scenario(
 @pytest.fixture
 def forgotten_votes(monkeypatch):
     """A server that is started again forgets whom it voted for."""
-    load = state.load_ballot
-    monkeypatch.setattr(state, "load_ballot", lambda store: Ballot(load(store).term))
+    load = node_state.load_ballot
+    monkeypatch.setattr(node_state, "load_ballot", lambda store: Ballot(load(store).term))
 
 
 def test_replaying_twice_tells_the_same_story(capsys):

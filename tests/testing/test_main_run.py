@@ -15,10 +15,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyraft.testing.campaign.campaign import Totals
-from pyraft.testing.campaign.campaign_report import Progress, summary
-from pyraft.testing.campaign.campaign_worker import Report
-from pyraft.testing.campaign.options import Options
+from pyraft.testing.runner.batch import Progress, Totals, summary
+from pyraft.testing.runner.options import Options
+from pyraft.testing.runner.worker import Report
 
 ROOT = Path(__file__).parent.parent.parent
 FSMS = "tests.testing.simulated"

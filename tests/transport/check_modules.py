@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import importlib
 
-from pyraft.testing.checks import transport_ends, transport_pair, transport_snapshots
+from pyraft.testing.conformance import transport, transport_pair
+from pyraft.testing.conformance import transport as transport_snapshots
 
 MODULES = (
     importlib.import_module("pyraft.testing.check_transport"),
-    transport_ends,
+    transport,
     transport_pair,
     transport_snapshots,
 )

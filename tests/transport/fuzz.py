@@ -40,14 +40,12 @@ from pyraft.messages import (
     StandingResponse,
     TimeoutNowRequest,
 )
-from pyraft.transport._parts import (
-    msgpack_logs,
-    msgpack_reader,
-    msgpack_requests,
-    msgpack_wire,
-    wire,
-    wire_snapshots,
-)
+from pyraft.transport._grpc import codec as grpc_codec
+from pyraft.transport._grpc import codec as wire_snapshots
+from pyraft.transport._tcp import codec as tcp_codec
+from pyraft.transport._tcp import reader as tcp_reader
+from pyraft.transport._tcp import requests as msgpack_requests
+from pyraft.transport._tcp import requests as tcp_requests
 
 FREE_BYTES = 512 * 1024
 """What decoding may take however small the input is: buffers, caches, the text of an error."""
@@ -112,7 +110,7 @@ def _grpc_snapshot(data: bytes) -> object:
 def protobuf_decoders() -> dict[str, Decode]:
     """Every decoder of the gRPC transport, by the name of what it decodes."""
     decoders: dict[str, Decode] = {}
-    for method in [*wire.METHODS.values(), wire.PIPELINE]:
+    for method in [*grpc_codec.METHODS.values(), grpc_codec.PIPELINE]:
         decoders[f"{method.name} request"] = partial(_again, method.decode_request, method.encode_request)
         decoders[f"{method.name} response"] = partial(_again, method.decode_response, method.encode_response)
     decoders["InstallSnapshot request"] = _grpc_snapshot
@@ -125,7 +123,7 @@ def protobuf_decoders() -> dict[str, Decode]:
     return decoders
 
 
-def _reader(data: bytes, step: int) -> msgpack_reader.MessageReader:
+def _reader(data: bytes, step: int) -> tcp_reader.MessageReader:
     """A connection on which ``data`` comes in pieces of ``step`` bytes, and then ends."""
     position = 0
 
@@ -135,15 +133,15 @@ def _reader(data: bytes, step: int) -> msgpack_reader.MessageReader:
         position += step
         return piece
 
-    return msgpack_reader.MessageReader(fill)
+    return tcp_reader.MessageReader(fill)
 
 
 def _stays_the_same(encoded: bytes) -> None:
-    call, fields = msgpack_wire.read_request(_started(encoded))
-    assert msgpack_wire.encode_request(call.decode_request(fields)) == encoded, encoded
+    call, fields = tcp_codec.read_request(_started(encoded))
+    assert tcp_codec.encode_request(call.decode_request(fields)) == encoded, encoded
 
 
-def _started(data: bytes) -> msgpack_reader.MessageReader:
+def _started(data: bytes) -> tcp_reader.MessageReader:
     reader = _reader(data, len(data))
     reader.begin()
     return reader
@@ -156,16 +154,16 @@ def _requests(step: int, data: bytes) -> object:
     while reader.begin():
         count += 1
         assert count <= len(data), "more messages than bytes"
-        call, fields = msgpack_wire.read_request(reader)
+        call, fields = tcp_codec.read_request(reader)
         try:
             request = call.decode_request(fields)
-        except msgpack_reader.MalformedError:
+        except tcp_reader.MalformedError:
             raise
         except RaftError:  # is answered, and the connection goes on
             request = None
         if request is not None:
-            _stays_the_same(msgpack_wire.encode_request(request))
-        if call is msgpack_wire.INSTALL_SNAPSHOT:
+            _stays_the_same(tcp_codec.encode_request(request))
+        if call is tcp_codec.INSTALL_SNAPSHOT:
             left = msgpack_requests.size_of_snapshot(fields)
             while left and (piece := reader.raw(min(left, 4096))):
                 left -= len(piece)
@@ -173,15 +171,15 @@ def _requests(step: int, data: bytes) -> object:
     return count
 
 
-def _answers(call: msgpack_wire.Call, data: bytes) -> object:
+def _answers(call: tcp_codec.Call, data: bytes) -> object:
     reader = _reader(data, 1000)
     count = 0
     while reader.begin():
         count += 1
         assert count <= len(data), "more answers than bytes"
-        answer = msgpack_wire.read_answer(reader, call)
+        answer = tcp_codec.read_answer(reader, call)
         if not isinstance(answer, str):
-            msgpack_wire.encode_answer(call, answer)
+            tcp_codec.encode_answer(call, answer)
     return count
 
 
@@ -191,11 +189,11 @@ def msgpack_decoders() -> dict[str, Decode]:
         "requests": partial(_requests, 65536),
         "requests, bytewise": partial(_requests, 1),
         "requests, in pieces": partial(_requests, 7),
-        "log entry": msgpack_logs.decode_log,
+        "log entry": tcp_requests.decode_log,
         "configuration": decode_configuration,
         "peers": decode_peers,
     }
-    for call in msgpack_wire._CALLS.values():
+    for call in tcp_codec._CALLS.values():
         decoders[f"{call.name} answer"] = partial(_answers, call)
     return decoders
 
@@ -267,7 +265,7 @@ def protobuf_value(rng: random.Random, depth: int = 0) -> bytes:
 
 
 _NAMES = sorted(
-    {name for call in msgpack_wire._CALLS.values() for name in (*call.request_fields, *call.response_fields)}
+    {name for call in tcp_codec._CALLS.values() for name in (*call.request_fields, *call.response_fields)}
     | {b"Index", b"Type", b"Data", b"Extensions", b"AppendedAt", b"Servers", b"Address", b"Suffrage"}
     | {b"TakesEarlyAnswer", b"HintIndex", b"HintTerm"}
 )
@@ -366,12 +364,12 @@ def targets() -> dict[str, Target]:
     grpc["append_entries_pipeline_request"] = grpc["append_entries_request"]
     for request in OURS:
         name = type(request).__name__.removesuffix("Request") + "_ours_request"
-        grpc[name.lower()] = wire.METHODS[type(request)].encode_request(request)
-        tcp[name.lower()] = msgpack_wire.encode_request(request)
+        grpc[name.lower()] = grpc_codec.METHODS[type(request)].encode_request(request)
+        tcp[name.lower()] = tcp_codec.encode_request(request)
     for request, answer in zip((OURS[0], OURS[1], OURS[3], OURS[6], OURS[5]), OUR_ANSWERS, strict=True):
         name = type(request).__name__.removesuffix("Request") + "_ours_response"
-        grpc[name.lower()] = wire.METHODS[type(request)].encode_response(answer)
-        tcp[name.lower()] = msgpack_wire.encode_answer(msgpack_wire.call_of(request), answer)
+        grpc[name.lower()] = grpc_codec.METHODS[type(request)].encode_response(answer)
+        tcp[name.lower()] = tcp_codec.encode_answer(tcp_codec.call_of(request), answer)
     tcp["peers"] = b"\x92\xa2a1\xa5addr3"
     return {
         "protobuf": Target(protobuf_decoders(), grpc, protobuf_value),

@@ -11,10 +11,10 @@ import pytest
 
 from pyraft import NotLeaderError, Raft, RaftState
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.runtime.threads import ThreadRuntime
 from pyraft.errors import ConfigError
 from pyraft.futures import ApplyFuture, IndexFuture, RaftFuture
 from pyraft.logstore import InmemStore
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport import GrpcTransport, admin, leader_health
 from pyraft.transport import raft_admin_pb2 as pb

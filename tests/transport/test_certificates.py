@@ -11,10 +11,10 @@ from contextlib import contextmanager
 import pytest
 
 from pyraft import ConfigError, Server, TransportError
-from pyraft.core.runtime.threads import ThreadRuntime
 from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.transport import GrpcTransport, TcpTransport, Tls
-from pyraft.transport._parts.certificates import Certificates
+from pyraft.transport.tls import Certificates
 from tests.certificates import make_tls
 from tests.integration.clusters import Cluster, eventually
 
@@ -71,8 +71,8 @@ class Echo:
 
 @pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])
 def test_new_files_are_taken_by_both_sides_without_a_restart(make, tmp_path, monkeypatch):
-    monkeypatch.setattr("pyraft.transport._parts.certificates._LOOK_AGAIN", 0.0)
-    monkeypatch.setattr("pyraft.transport._parts.certificates._LOOK_EVERY", 0.0)
+    monkeypatch.setattr("pyraft.transport.tls._LOOK_AGAIN", 0.0)
+    monkeypatch.setattr("pyraft.transport.tls._LOOK_EVERY", 0.0)
     tls, renewed, stranger = (in_folder(tmp_path, name) for name in ("old", "new", "stranger"))
     here, there = (make("127.0.0.1:0", tls=tls) for _ in range(2))
     client = make("127.0.0.1:0", tls=renewed)

@@ -13,7 +13,8 @@ from pyraft.errors import ConfigError, TransportError
 from pyraft.log import Log
 from pyraft.messages import AppendEntriesRequest, RequestVoteRequest, RequestVoteResponse, RpcHeader
 from pyraft.testing import check_transport
-from pyraft.testing.checks import transport_ends, transport_snapshots
+from pyraft.testing.conformance import transport
+from pyraft.testing.conformance import transport as transport_snapshots
 from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport
 from pyraft.transport.base import AppendPipeline, IncomingRpc
 from tests.transport.check_modules import set_in_all
@@ -359,11 +360,11 @@ BROKEN = {
     SwallowsErrors: checks.an_error_answer_ends_a_pipeline,
     ReportsErrorsTwice: checks.an_error_answer_ends_a_pipeline,
     SendsAfterClose: checks.an_error_answer_ends_a_pipeline,
-    LeavesCallersWaiting: transport_ends.close_wakes_callers,
-    ClosesOnlyOnce: transport_ends.a_closed_transport_says_so,
-    CallsAfterClose: transport_ends.a_closed_transport_says_so,
-    ForgetsForEver: transport_ends.a_forgotten_peer_can_be_called_again,
-    LeavesAThread: transport_ends.close_ends_every_thread,
+    LeavesCallersWaiting: transport.close_wakes_callers,
+    ClosesOnlyOnce: transport.a_closed_transport_says_so,
+    CallsAfterClose: transport.a_closed_transport_says_so,
+    ForgetsForEver: transport.a_forgotten_peer_can_be_called_again,
+    LeavesAThread: transport.close_ends_every_thread,
     SendsOtherBytes: transport_snapshots.a_snapshot_arrives_as_it_was_sent,
     HidesWhyASnapshotWasRefused: transport_snapshots.a_snapshot_that_is_refused_says_why,
     SaysASnapshotWasTaken: transport_snapshots.a_snapshot_may_be_answered_without_reading_it,

@@ -11,7 +11,7 @@ import pytest
 from pyraft.configuration import Configuration
 from pyraft.errors import TransportError, UnsupportedProtocolError
 from pyraft.testing.check_transport import check_transport
-from pyraft.testing.checks import transport_snapshots
+from pyraft.testing.conformance import transport as transport_snapshots
 from pyraft.transport import InmemNetwork, InmemTransport, Transport
 from tests.transport.check_modules import set_in_all
 

@@ -15,7 +15,6 @@ from queue import SimpleQueue
 import pytest
 
 from pyraft.configuration import Configuration, Server
-from pyraft.core.runtime.threads import ThreadRuntime
 from pyraft.errors import RaftError, TransportError
 from pyraft.messages import (
     InstallSnapshotRequest,
@@ -24,9 +23,13 @@ from pyraft.messages import (
     RequestVoteResponse,
     RpcHeader,
 )
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.transport import GrpcTransport, TcpTransport, grpc_transport
-from pyraft.transport._parts import grpc_calling, grpc_options, tcp_calling, tcp_connection
-from pyraft.transport._parts.snapshot_stream import DEAD_SECONDS
+from pyraft.transport._grpc import client as grpc_client
+from pyraft.transport._grpc import options as grpc_options
+from pyraft.transport._snapshot_stream import DEAD_SECONDS
+from pyraft.transport._tcp import client as tcp_client
+from pyraft.transport._tcp import connection as tcp_connection
 from tests.transport.dead_paths import linux_only, swallow, swallow_what_comes_to, user_timeouts
 
 HEADER = RpcHeader("a", "10.0.0.1:7000")
@@ -84,11 +87,11 @@ def handler():
 @pytest.fixture(params=[TcpTransport, GrpcTransport])
 def pair(request, handler, monkeypatch):
     """Who sends, and the address of who receives; a second is enough for them to be dead."""
-    monkeypatch.setattr(tcp_calling, "DEAD_SECONDS", SOON)
+    monkeypatch.setattr(tcp_client, "DEAD_SECONDS", SOON)
     monkeypatch.setattr(
         tcp_connection, "_KEEPALIVE", tuple((name, 1) for name, _ in tcp_connection._KEEPALIVE)
     )
-    monkeypatch.setattr(grpc_calling, "DEAD_SECONDS", SOON)
+    monkeypatch.setattr(grpc_client, "DEAD_SECONDS", SOON)
     monkeypatch.setattr(grpc_options, "DEAD_SECONDS", SOON)
     monkeypatch.setattr(grpc_transport, "_PING_SECONDS", SOON)
     with closing(request.param("127.0.0.1:0")) as sender, closing(request.param("127.0.0.1:0")) as receiver:

@@ -8,7 +8,8 @@ import pytest
 from pyraft.configuration import decode_configuration, decode_peers
 from pyraft.errors import CorruptStoreError, RaftError, TransportError
 from pyraft.messages import TimeoutNowRequest
-from pyraft.transport._parts import msgpack_values, wire
+from pyraft.transport._grpc import codec as grpc_codec
+from pyraft.transport._tcp import values as tcp_values
 from tests.transport import fuzz
 
 MEBI = 1024 * 1024
@@ -68,7 +69,7 @@ def peak_of(decode, data):
 
 def test_entries_of_nothing_are_counted_before_they_are_made():
     data = b"\x32\x00" * (MEBI // 2)
-    decode = wire.METHODS[fuzz.AppendEntriesRequest].decode_request
+    decode = grpc_codec.METHODS[fuzz.AppendEntriesRequest].decode_request
 
     with pytest.raises(TransportError, match="524288 entries in 1048576 bytes"):
         decode(data)
@@ -87,10 +88,12 @@ def test_a_configuration_of_millions_of_nothings_is_not_even_begun():
 def test_long_names_of_senders_are_refused_and_not_kept():
     def on_grpc(id_):
         header = b"\x12" + fuzz._varint(len(id_)) + id_
-        return wire.METHODS[TimeoutNowRequest].decode_request(b"\x0a" + fuzz._varint(len(header)) + header)
+        return grpc_codec.METHODS[TimeoutNowRequest].decode_request(
+            b"\x0a" + fuzz._varint(len(header)) + header
+        )
 
     def on_tcp(id_):
-        return msgpack_values.header_in({b"ID": id_})
+        return tcp_values.header_in({b"ID": id_})
 
     for decode in (on_grpc, on_tcp):
         assert decode(b"x" * 4096)

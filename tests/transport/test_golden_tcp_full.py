@@ -20,7 +20,7 @@ from pyraft.messages import (
     TimeoutNowRequest,
     TimeoutNowResponse,
 )
-from pyraft.transport._parts import msgpack_wire as wire
+from pyraft.transport._tcp import codec as wire
 from tests.transport.test_msgpack_wire import reader
 
 GOLDEN = {

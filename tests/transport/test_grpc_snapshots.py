@@ -17,9 +17,10 @@ import pytest
 from pyraft.configuration import Configuration, Server
 from pyraft.errors import TransportError
 from pyraft.messages import InstallSnapshotRequest, InstallSnapshotResponse, RpcHeader
-from pyraft.transport import GrpcTransport
+from pyraft.transport import GrpcTransport, _snapshot_stream
 from pyraft.transport import grpc_transport as module
-from pyraft.transport._parts import grpc_serving, snapshot_stream, wire_snapshots
+from pyraft.transport._grpc import codec as grpc_codec
+from pyraft.transport._grpc import server as grpc_server
 
 HEADER = RpcHeader("a", "10.0.0.1:7000")
 ANSWER = InstallSnapshotResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
@@ -95,7 +96,7 @@ def announce(size, header=HEADER):
 
 
 def first(size, header=HEADER):
-    return wire_snapshots.encode_install_snapshot(announce(size, header))
+    return grpc_codec.encode_install_snapshot(announce(size, header))
 
 
 def send(client, address, size, source, timeout=600.0, is_over=lambda: False, header=HEADER):
@@ -124,16 +125,14 @@ def upload(server, messages):
     with grpc.insecure_channel(server.local_address) as channel:
         call = channel.stream_unary("/RaftTransport/InstallSnapshot")
         try:
-            return wire_snapshots.decode_install_snapshot_response(call(iter(messages), timeout=20))
+            return grpc_codec.decode_install_snapshot_response(call(iter(messages), timeout=20))
         except grpc.RpcError as error:
             return error
 
 
 def test_a_go_server_s_stream_is_taken(make, handler):
     data = os.urandom(100_000)
-    chunks = [
-        wire_snapshots.encode_snapshot_chunk(data[at : at + 16_384]) for at in range(0, len(data), 16_384)
-    ]
+    chunks = [grpc_codec.encode_snapshot_chunk(data[at : at + 16_384]) for at in range(0, len(data), 16_384)]
     assert upload(make(handler), [first(len(data)), *chunks]) == ANSWER
     assert handler.began.get(timeout=10) == announce(len(data))
     assert handler.outcomes.get(timeout=10) == data
@@ -142,29 +141,29 @@ def test_a_go_server_s_stream_is_taken(make, handler):
 def test_bytes_in_the_first_message_count(make, handler):
     server = make(handler)
     messages = [
-        first(5) + wire_snapshots.encode_snapshot_chunk(b"abc"),
-        wire_snapshots.encode_snapshot_chunk(b"de"),
+        first(5) + grpc_codec.encode_snapshot_chunk(b"abc"),
+        grpc_codec.encode_snapshot_chunk(b"de"),
     ]
     assert upload(server, messages) == ANSWER
     assert handler.outcomes.get(timeout=10) == b"abcde"
-    assert upload(server, [first(3) + wire_snapshots.encode_snapshot_chunk(b"abc")]) == ANSWER
+    assert upload(server, [first(3) + grpc_codec.encode_snapshot_chunk(b"abc")]) == ANSWER
     assert handler.outcomes.get(timeout=10) == b"abc"
 
 
 @pytest.mark.parametrize(
     ("messages", "text"),
     [
-        ([first(5), wire_snapshots.encode_snapshot_chunk(b"abcd")], "short read"),
+        ([first(5), grpc_codec.encode_snapshot_chunk(b"abcd")], "short read"),
         ([first(5)], "short read"),
         (
             [
                 first(5),
-                wire_snapshots.encode_snapshot_chunk(b"abcd"),
-                wire_snapshots.encode_snapshot_chunk(b"ef"),
+                grpc_codec.encode_snapshot_chunk(b"abcd"),
+                grpc_codec.encode_snapshot_chunk(b"ef"),
             ],
             "announced end",
         ),
-        ([first(0), wire_snapshots.encode_snapshot_chunk(b"a")], "announced end"),
+        ([first(0), grpc_codec.encode_snapshot_chunk(b"a")], "announced end"),
         ([first(5), b"\xff\xff\xff"], "no InstallSnapshotRequest"),
     ],
 )
@@ -196,7 +195,7 @@ def test_a_go_server_hears_an_early_answer_once_it_has_sent_all(make):
         yield first(200 * 65536)
         for number in range(200):
             sent.append(number)
-            yield wire_snapshots.encode_snapshot_chunk(bytes(65536))
+            yield grpc_codec.encode_snapshot_chunk(bytes(65536))
 
     assert upload(make(handler), messages()) == ANSWER
     assert len(sent) == 200
@@ -272,8 +271,8 @@ def test_a_newer_snapshot_of_the_same_sender_takes_over(make, handler):
 
 
 def test_a_sender_that_falls_silent_is_given_up(make, handler, monkeypatch):
-    patience = partial(snapshot_stream.SnapshotReceiver, patience=0.05)
-    monkeypatch.setattr(grpc_serving, "SnapshotReceiver", patience)
+    patience = partial(_snapshot_stream.SnapshotReceiver, patience=0.05)
+    monkeypatch.setattr(grpc_server, "SnapshotReceiver", patience)
     server, never = make(handler), threading.Event()
 
     def messages():

@@ -15,8 +15,6 @@ import grpc
 import pytest
 
 from pyraft.configuration import Server
-from pyraft.core.runtime.threads import ThreadRuntime
-from pyraft.core.runtime.workers import Workers
 from pyraft.errors import ConfigError, RaftError, TransportError, UnsupportedProtocolError
 from pyraft.log import Log, LogType
 from pyraft.messages import (
@@ -27,9 +25,11 @@ from pyraft.messages import (
     RequestVoteResponse,
     RpcHeader,
 )
+from pyraft.runtime.executor import Workers
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.transport import GrpcTransport, Tls
 from pyraft.transport import grpc_transport as module
-from pyraft.transport._parts import grpc_serving
+from pyraft.transport._grpc import server as grpc_server
 from tests.certificates import make_tls
 
 HEADER = RpcHeader("a", "10.0.0.1:7000")
@@ -479,7 +479,7 @@ def test_streams_never_take_the_workers_of_votes(make, monkeypatch):
 
 
 def test_a_stream_reads_ahead_but_not_for_ever(make, monkeypatch):
-    monkeypatch.setattr(grpc_serving, "_MAX_UNANSWERED", 4)
+    monkeypatch.setattr(grpc_server, "_MAX_UNANSWERED", 4)
     handler = Keeping()
     server, events = make(handler), SimpleQueue()
     stream = make().pipeline(peer_of(server), events.put, events.put)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from pyraft import ConfigError
-from pyraft.core.runtime.threads import ThreadRuntime
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.transport import Tls
-from pyraft.transport._parts import certificates
+from pyraft.transport import tls as certificates
 from tests.authorities import Authority
 from tests.certificates import _openssl
 

@@ -8,8 +8,11 @@ from hypothesis import strategies as st
 from pyraft import Log, LogType
 from pyraft.errors import RaftError, TransportError
 from pyraft.messages import AppendEntriesRequest, RpcHeader
-from pyraft.transport._parts import msgpack_logs, msgpack_reader, msgpack_values, msgpack_wire
-from pyraft.transport._parts.msgpack_entries import array_header, raw_header, unpack_commands
+from pyraft.transport._tcp import codec as tcp_codec
+from pyraft.transport._tcp import reader as tcp_reader
+from pyraft.transport._tcp import requests as tcp_requests
+from pyraft.transport._tcp import values as tcp_values
+from pyraft.transport._tcp.entries import array_header, raw_header, unpack_commands
 from tests.compiled_core import replaces_a_part
 
 INDEXES = st.one_of(
@@ -36,7 +39,7 @@ def by_the_library(request):
     header = request.header
     entries = [
         {
-            "AppendedAt": msgpack_values.encode_time(log.appended_at),
+            "AppendedAt": tcp_values.encode_time(log.appended_at),
             "Data": log.data or None,
             "Extensions": log.extensions or None,
             "Index": log.index,
@@ -63,7 +66,7 @@ def by_the_library(request):
 def test_a_batch_is_packed_as_the_library_packs_it(entries, number, name):
     request = AppendEntriesRequest(RpcHeader(name, name), number, number, number, entries, number)
 
-    assert msgpack_wire.encode_request(request) == by_the_library(request)
+    assert tcp_codec.encode_request(request) == by_the_library(request)
 
 
 def test_a_run_of_commands_is_packed_as_the_library_packs_it():
@@ -74,7 +77,7 @@ def test_a_run_of_commands_is_packed_as_the_library_packs_it():
     ]
     request = AppendEntriesRequest(RpcHeader("n1", "127.0.0.1:1"), 3, 65_529, 3, entries, 65_529)
 
-    assert msgpack_wire.encode_request(request) == by_the_library(request)
+    assert tcp_codec.encode_request(request) == by_the_library(request)
 
 
 def test_headers_are_those_of_the_library():
@@ -102,7 +105,7 @@ def append(entries):
 
 def reader_of(data, step):
     pieces = [data[at : at + step] for at in range(0, len(data), step)][::-1]
-    return msgpack_reader.MessageReader(lambda _: pieces.pop() if pieces else b"")
+    return tcp_reader.MessageReader(lambda _: pieces.pop() if pieces else b"")
 
 
 def everything_in(data, step):
@@ -111,7 +114,7 @@ def everything_in(data, step):
     heard = []
     try:
         while reader.begin():
-            call, fields = msgpack_wire.read_request(reader)
+            call, fields = tcp_codec.read_request(reader)
             heard.append((call.name, reader.message_bytes))
             try:
                 request = call.decode_request(fields)
@@ -164,7 +167,7 @@ def test_most_commands_of_a_batch_are_read_by_what_they_have_in_common(first, mo
         short_cuts.extend(logs)
         return logs, used
 
-    monkeypatch.setattr(msgpack_reader, "unpack_commands", counted)
+    monkeypatch.setattr(tcp_reader, "unpack_commands", counted)
     everything_in(by_the_library(append(entries)), 64 * 1024)
 
     assert len(short_cuts) > 2980
@@ -175,29 +178,29 @@ def test_most_commands_of_a_batch_are_read_by_what_they_have_in_common(first, mo
 )
 def test_no_damaged_byte_makes_the_short_way_read_what_the_long_one_does_not(lengths, first, monkeypatch):
     """Each byte of a batch in turn; what follows on the connection is read, too."""
-    data = msgpack_wire.encode_request(append(run_of(lengths, first)))
+    data = tcp_codec.encode_request(append(run_of(lengths, first)))
     damaged = []
     for at in range(len(data)):
         for change in (1, 0x10, 0x60, 0x80):
             damaged.append(data[:at] + bytes((data[at] ^ change,)) + data[at + 1 :] + data)
     short = [everything_in(each, 1 << 20) for each in damaged]
-    monkeypatch.setattr(msgpack_reader, "unpack_commands", lambda *_: ([], 0))
+    monkeypatch.setattr(tcp_reader, "unpack_commands", lambda *_: ([], 0))
 
     assert [everything_in(each, 1 << 20) for each in damaged] == short
 
 
 def test_a_number_that_should_have_been_positive_stays_an_error():
-    data = msgpack_wire.encode_request(append(run_of([16] * 9))).replace(b"\xa4Term\x03", b"\xa4Term\xff")
+    data = tcp_codec.encode_request(append(run_of([16] * 9))).replace(b"\xa4Term\x03", b"\xa4Term\xff")
 
     assert everything_in(data, 1 << 20) == [("AppendEntries", len(data)), TransportError]
 
 
 def in_one_block(entries):
-    return b"".join(msgpack_values.pack(msgpack_logs._log_map(log)) for log in entries)
+    return b"".join(tcp_values.pack(tcp_requests._log_map(log)) for log in entries)
 
 
 def commands_in(block, at_most=99):
-    return unpack_commands(block, at_most, 3, msgpack_values.decode_time_bytes, msgpack_values.pack)
+    return unpack_commands(block, at_most, 3, tcp_values.decode_time_bytes, tcp_values.pack)
 
 
 @pytest.mark.parametrize(("length", "first"), [(16, 1 << 20), (300, 1000), (70_000, 1 << 20)])

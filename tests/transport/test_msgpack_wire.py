@@ -31,8 +31,11 @@ from pyraft.messages import (
     TimeoutNowRequest,
     TimeoutNowResponse,
 )
-from pyraft.transport._parts import msgpack_logs, msgpack_reader, msgpack_requests, msgpack_values
-from pyraft.transport._parts import msgpack_wire as wire
+from pyraft.transport._tcp import codec as wire
+from pyraft.transport._tcp import reader as tcp_reader
+from pyraft.transport._tcp import requests as msgpack_requests
+from pyraft.transport._tcp import requests as tcp_requests
+from pyraft.transport._tcp import values as tcp_values
 
 GOLDEN = {
     name: bytes.fromhex(digits)
@@ -81,7 +84,7 @@ SNAPSHOT = InstallSnapshotRequest(
 def reader(data, step=1 << 20, **options):
     """A reader of a stream that brings ``data`` in pieces of ``step`` bytes."""
     pieces = (data[at : at + step] for at in range(0, len(data), step))
-    made = msgpack_reader.MessageReader(lambda _: next(pieces, b""), **options)
+    made = tcp_reader.MessageReader(lambda _: next(pieces, b""), **options)
     made.begin()
     return made
 
@@ -138,8 +141,8 @@ def test_errors_are_gos_bytes_and_gos_bytes_are_errors():
 def test_a_snapshots_request_is_gos_bytes_and_its_bytes_stay_in_the_stream():
     golden = GOLDEN["installsnapshot_request"]
     # Go wrote other voters into the old field Peers than into Configuration; that alone differs.
-    peers = msgpack_values.pack("Peers") + b"\xaa" + bytes.fromhex("92a26131a56164647233")
-    ours = msgpack_values.pack("Peers") + b"\xa4" + bytes.fromhex("91a26131")
+    peers = tcp_values.pack("Peers") + b"\xaa" + bytes.fromhex("92a26131a56164647233")
+    ours = tcp_values.pack("Peers") + b"\xa4" + bytes.fromhex("91a26131")
     assert wire.encode_request(SNAPSHOT) == golden.removesuffix(b"hello world").replace(peers, ours)
     for step in (1, 1000):
         stream = reader(golden, step)
@@ -176,16 +179,16 @@ def test_a_signed_number_is_written_as_go_does(size):
         2**31: "d30000000080000000",
         2**40: "d30000010000000000",
     }
-    assert msgpack_values.pack_int(size).hex() == lines[size]
-    assert msgpack.unpackb(msgpack_values.pack_int(-size)) == -size
+    assert tcp_values.pack_int(size).hex() == lines[size]
+    assert msgpack.unpackb(tcp_values.pack_int(-size)) == -size
 
 
 def test_entries_are_gos_bytes():
-    assert msgpack_logs.encode_log(HELLO) == GOLDEN["log_old_time"]
-    assert msgpack_logs.encode_log(Log()) == GOLDEN["log_zero"]
+    assert tcp_requests.encode_log(HELLO) == GOLDEN["log_old_time"]
+    assert tcp_requests.encode_log(Log()) == GOLDEN["log_zero"]
     # Go tells an empty slice from nil; we know only empty, and write nil.
     nil_data = GOLDEN["log_ext"].replace(b"\xa4Data\xa0", b"\xa4Data\xc0")
-    assert msgpack_logs.encode_log(WITH_EXTENSIONS) == nil_data
+    assert tcp_requests.encode_log(WITH_EXTENSIONS) == nil_data
 
 
 @pytest.mark.parametrize(
@@ -198,7 +201,7 @@ def test_entries_are_gos_bytes():
     ],
 )
 def test_gos_bytes_are_entries(name, log):
-    got = msgpack_logs.decode_log(GOLDEN[name])
+    got = tcp_requests.decode_log(GOLDEN[name])
     assert got == log
     assert got.encoded == log.encoded
 
@@ -214,7 +217,7 @@ def test_gos_bytes_are_entries(name, log):
     ],
 )
 def test_times_of_either_format_are_read(name, instant):
-    assert msgpack_values.decode_time(msgpack.unpackb(GOLDEN[name], raw=True)) == instant
+    assert tcp_values.decode_time(msgpack.unpackb(GOLDEN[name], raw=True)) == instant
 
 
 def test_configurations_are_gos_bytes():
@@ -290,7 +293,7 @@ def test_messages_follow_each_other_on_one_stream():
     requests = [r for r in EVERY_REQUEST if not isinstance(r, InstallSnapshotRequest)]
     data = b"".join(wire.encode_request(request) for request in requests)
     pieces = (data[at : at + 4096] for at in range(0, len(data), 4096))
-    stream = msgpack_reader.MessageReader(lambda _: next(pieces, b""))
+    stream = tcp_reader.MessageReader(lambda _: next(pieces, b""))
     for request in requests:
         assert stream.begin()
         call, fields = wire.read_request(stream)
@@ -329,7 +332,7 @@ def test_other_writers_of_msgpack_are_understood():
 
 
 def test_structs_as_arrays_are_understood():
-    entry = [7, 2, 0, b"hello", None, msgpack_values.encode_time(APPENDED_AT)]
+    entry = [7, 2, 0, b"hello", None, tcp_values.encode_time(APPENDED_AT)]
     append = [3, b"n1", b"127.0.0.1:9001", 2, b"127.0.0.1:9001", 9, 1, [entry], 9]
     assert same(read(b"\x00" + msgpack.packb(append, use_bin_type=False)), REQUESTS["appendentries"])
     answer = b"\xa0" + msgpack.packb([3, b"n2", b"127.0.0.1:9002", 2, 10, True, False])
@@ -366,7 +369,7 @@ def test_fields_that_are_none_are_an_error_after_which_the_stream_goes_on(fields
     call, got = wire.read_request(stream)
     with pytest.raises(TransportError) as refused:
         call.decode_request(got)
-    assert not isinstance(refused.value, msgpack_reader.MalformedError)
+    assert not isinstance(refused.value, tcp_reader.MalformedError)
     stream.begin()
     call, got = wire.read_request(stream)
     assert call.decode_request(got) == REQUESTS["timeoutnow"]
@@ -397,7 +400,7 @@ GARBAGE = {
 @pytest.mark.parametrize("data", GARBAGE.values(), ids=GARBAGE)
 @pytest.mark.parametrize("step", [1, 1000])
 def test_garbage_is_refused(data, step):
-    with pytest.raises(msgpack_reader.MalformedError):
+    with pytest.raises(tcp_reader.MalformedError):
         wire.read_request(reader(data + bytes(100), step))
 
 
@@ -405,7 +408,7 @@ def test_garbage_is_refused(data, step):
 def test_a_request_that_ends_early_is_refused(name):
     data = GOLDEN[f"{name}_request"].removesuffix(b"hello world")
     for end in range(1, len(data)):
-        with pytest.raises(msgpack_reader.MalformedError, match="it ends after"):
+        with pytest.raises(tcp_reader.MalformedError, match="it ends after"):
             wire.read_request(reader(data[:end]))
 
 
@@ -413,10 +416,10 @@ def test_an_answer_that_ends_early_or_is_none_is_refused():
     request, _ = RESPONSES["requestvote"]
     data = GOLDEN["requestvote_response"]
     for end in range(1, len(data)):
-        with pytest.raises(msgpack_reader.MalformedError):
+        with pytest.raises(tcp_reader.MalformedError):
             read_answer(data[:end], request)
     for bad in (b"\x07\x80", b"\xa0\xc0", b"\xa0\x07"):
-        with pytest.raises(msgpack_reader.MalformedError):
+        with pytest.raises(tcp_reader.MalformedError):
             read_answer(bad, request)
 
 
@@ -431,9 +434,9 @@ def test_two_gigabytes_cost_no_more_than_one_message_may(announces):
 
     sent = []
     tracemalloc.start()
-    stream = msgpack_reader.MessageReader(fill, max_message_bytes=1 << 20)
+    stream = tcp_reader.MessageReader(fill, max_message_bytes=1 << 20)
     stream.begin()
-    with pytest.raises(msgpack_reader.MalformedError, match="more than 1048576 bytes"):
+    with pytest.raises(tcp_reader.MalformedError, match="more than 1048576 bytes"):
         wire.read_request(stream)
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
@@ -449,7 +452,7 @@ def test_lists_and_maps_of_nothing_are_not_made_by_the_million(beginning, empty)
 
     data = beginning + nothing(3)
     tracemalloc.start()
-    with pytest.raises(msgpack_reader.MalformedError, match="lists and maps"):
+    with pytest.raises(tcp_reader.MalformedError, match="lists and maps"):
         wire.read_request(reader(data, 65536))
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
@@ -458,7 +461,7 @@ def test_lists_and_maps_of_nothing_are_not_made_by_the_million(beginning, empty)
 
 def test_entries_that_were_only_announced_cost_nothing():
     tracemalloc.start()
-    with pytest.raises(msgpack_reader.MalformedError):
+    with pytest.raises(tcp_reader.MalformedError):
         wire.read_request(reader(b"\x00\x81\xa7Entries\xdd\xff\xff\xff\xff\x80"))
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
@@ -467,15 +470,15 @@ def test_entries_that_were_only_announced_cost_nothing():
 
 def test_small_entries_without_end_are_cut_off():
     data = chain([b"\x00\x81\xa7Entries\xdd\xff\xff\xff\xff"], iter(lambda: b"\x80" * 1000, None))
-    stream = msgpack_reader.MessageReader(lambda _: next(data), max_message_bytes=1 << 16)
+    stream = tcp_reader.MessageReader(lambda _: next(data), max_message_bytes=1 << 16)
     stream.begin()
-    with pytest.raises(msgpack_reader.MalformedError, match="entries|lists and maps"):
+    with pytest.raises(tcp_reader.MalformedError, match="entries|lists and maps"):
         wire.read_request(stream)
 
 
 def test_a_snapshot_of_an_impossible_size_is_refused():
     for size in (2**60 + 1, LARGEST):
-        with pytest.raises(msgpack_reader.MalformedError, match="cannot be"):
+        with pytest.raises(tcp_reader.MalformedError, match="cannot be"):
             msgpack_requests.size_of_snapshot({b"Size": size})
     with pytest.raises(TransportError, match="unknown version 2"):
         msgpack_requests.decode_install_snapshot({b"SnapshotVersion": 2})

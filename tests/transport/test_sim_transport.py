@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft.testing import check_transport
-from pyraft.testing.world.scheduler import Scheduler
-from pyraft.testing.world.sim_network import SimNetwork, SimTransport
-from pyraft.testing.world.sim_runtime import SimRuntime
-from pyraft.testing.world.tasks import Group
+from pyraft.testing.sim.network import SimNetwork, SimTransport
+from pyraft.testing.sim.runtime import SimRuntime
+from pyraft.testing.sim.scheduler import Scheduler
+from pyraft.testing.sim.tasks import Group
 from tests.transport.check_modules import set_in_all
 
 # By its full name: the package exports the function under the same one.

@@ -4,9 +4,9 @@ import threading
 
 import pytest
 
-from pyraft.core.runtime.threads import ThreadRuntime
 from pyraft.errors import TransportError
-from pyraft.transport._parts.snapshot_stream import SnapshotReceiver
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.transport._snapshot_stream import SnapshotReceiver
 
 
 def receiver(size, *pieces, patience=0.01):

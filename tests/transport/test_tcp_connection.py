@@ -8,9 +8,9 @@ from contextlib import closing
 
 import pytest
 
-from pyraft.core.runtime.threads import ThreadRuntime
-from pyraft.transport._parts import tcp_connection
-from pyraft.transport._parts.tcp_connection import Connection
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.transport._tcp import connection as tcp_connection
+from pyraft.transport._tcp.connection import Connection
 
 
 def submit(job):

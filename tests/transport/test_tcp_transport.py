@@ -17,7 +17,6 @@ from queue import SimpleQueue
 import pytest
 
 from pyraft.configuration import Configuration, Server
-from pyraft.core.runtime.threads import ThreadRuntime
 from pyraft.errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from pyraft.log import Log, LogType
 from pyraft.messages import (
@@ -35,11 +34,16 @@ from pyraft.messages import (
     RpcHeader,
     StandingRequest,
 )
+from pyraft.runtime.threads import ThreadRuntime
 from pyraft.testing import check_transport
 from pyraft.transport import GrpcTransport, TcpTransport, Tls
 from pyraft.transport import tcp_transport as module
-from pyraft.transport._parts import msgpack_reader, msgpack_requests, msgpack_values, tcp_calling, tcp_serving
-from pyraft.transport._parts import msgpack_wire as wire
+from pyraft.transport._tcp import client as tcp_client
+from pyraft.transport._tcp import codec as wire
+from pyraft.transport._tcp import reader as tcp_reader
+from pyraft.transport._tcp import requests as tcp_requests
+from pyraft.transport._tcp import server as tcp_server
+from pyraft.transport._tcp import values as tcp_values
 from tests.certificates import make_tls
 
 HEADER = RpcHeader("a", "10.0.0.1:7000")
@@ -332,7 +336,7 @@ GARBAGE = {
     "an unknown call": b"\x05\x80",
     "many fields": b"\x00\xdf\xff\xff\xff\xff",
     "no msgpack": b"\x01\xc1",
-    "an impossible snapshot": b"\x02" + msgpack_values.pack({"Size": 2**63}),
+    "an impossible snapshot": b"\x02" + tcp_values.pack({"Size": 2**63}),
 }
 
 
@@ -387,8 +391,8 @@ def test_a_silent_connection_may_stay(make, silences):
 def test_a_value_that_is_none_is_answered_by_an_error_and_the_connection_goes_on(make):
     server = make(Answering())
     with connect(server) as stranger:
-        stranger.sendall(b"\x01" + msgpack_values.pack({"Term": "seven"}) + wire.encode_request(VOTE))
-        stream = msgpack_reader.MessageReader(lambda _: stranger.recv(4096))
+        stranger.sendall(b"\x01" + tcp_values.pack({"Term": "seven"}) + wire.encode_request(VOTE))
+        stream = tcp_reader.MessageReader(lambda _: stranger.recv(4096))
         stream.begin()
         assert "RequestVote: Term is" in wire.read_answer(stream, wire.call_of(VOTE))
         assert wire.read_answer(stream, wire.call_of(VOTE)) == GRANTED
@@ -404,7 +408,7 @@ def test_an_error_of_the_handler_is_on_the_wire_word_for_word(make):
         )
         assert (
             go.recv(1000)
-            == msgpack_values.pack("operation not supported with current protocol version") + b"\xc0"
+            == tcp_values.pack("operation not supported with current protocol version") + b"\xc0"
         )
 
 
@@ -494,7 +498,7 @@ def test_a_go_server_is_not_asked_over_and_over_what_it_does_not_know(make, go_s
         return len(asked)
 
     assert [ask(), ask(), ask(), ask(StandingRequest(HEADER))] == [3, 6, 6, 6]
-    monkeypatch.setattr(ThreadRuntime, "now", lambda _: time.monotonic() + tcp_calling._STRANGER_SECONDS)
+    monkeypatch.setattr(ThreadRuntime, "now", lambda _: time.monotonic() + tcp_client._STRANGER_SECONDS)
     assert [ask(), ask()] == [9, 9]
     client.forget(peer)
     assert ask() == 12
@@ -516,7 +520,7 @@ def test_a_question_on_which_the_connection_breaks_is_not_asked_twice(make):
         for _ in range(2):
             with listener.accept()[0] as sock:
                 pieces = iter([sock.recv(65536), b""])
-                reader = msgpack_reader.MessageReader(lambda _, pieces=pieces: next(pieces))
+                reader = tcp_reader.MessageReader(lambda _, pieces=pieces: next(pieces))
                 reader.begin()
                 call, fields = wire.read_request(reader)
                 asked.append(call.decode_request(fields).data)
@@ -700,8 +704,8 @@ def test_a_program_that_ends_without_closing_anything_exits():
 def test_a_go_sender_hears_an_early_answer_once_it_has_sent_all(make):
     server = make(Refusing())
     with connect(server) as go:
-        go.sendall(msgpack_requests.encode_install_snapshot(snapshot(3 << 20)) + bytes(3 << 20))
-        assert go.recv(1000) == msgpack_values.pack("boom 42") + b"\xc0"
+        go.sendall(tcp_requests.encode_install_snapshot(snapshot(3 << 20)) + bytes(3 << 20))
+        assert go.recv(1000) == tcp_values.pack("boom 42") + b"\xc0"
         go.sendall(wire.encode_request(VOTE))  # the connection is in step
         assert go.recv(1000) == wire.encode_answer(wire.call_of(VOTE), GRANTED)
 
@@ -710,7 +714,7 @@ def test_the_answer_to_a_snapshot_is_gos_and_early_bytes_count(make):
     handler = Answering()
     server = make(handler)
     with connect(server) as go:
-        go.sendall(msgpack_requests.encode_install_snapshot(snapshot(11)) + b"hello world")
+        go.sendall(tcp_requests.encode_install_snapshot(snapshot(11)) + b"hello world")
         answer = InstallSnapshotResponse(GRANTED.header, 7, True)
         assert go.recv(1000) == wire.encode_answer(wire.INSTALL_SNAPSHOT, answer)
     assert handler.read == 11
@@ -765,18 +769,18 @@ def test_a_newer_snapshot_of_the_same_sender_takes_over(make):
 
     server = make(Telling())
     with connect(server) as first, connect(server) as second:
-        first.sendall(msgpack_requests.encode_install_snapshot(snapshot(100)) + b"x")
+        first.sendall(tcp_requests.encode_install_snapshot(snapshot(100)) + b"x")
         eventually(lambda: len(server._snapshots) == 1)
-        second.sendall(msgpack_requests.encode_install_snapshot(snapshot(1)) + b"x")
+        second.sendall(tcp_requests.encode_install_snapshot(snapshot(1)) + b"x")
         assert second.recv(1000)
         assert "took over" in str(outcomes.get(timeout=10))
 
 
 def test_a_sender_that_falls_silent_is_given_up(make, monkeypatch):
-    monkeypatch.setattr(tcp_serving, "PATIENCE_SECONDS", 0.2)
+    monkeypatch.setattr(tcp_server, "PATIENCE_SECONDS", 0.2)
     server = make(Answering())
     with connect(server) as go:
-        go.sendall(msgpack_requests.encode_install_snapshot(snapshot(100)) + b"x")
+        go.sendall(tcp_requests.encode_install_snapshot(snapshot(100)) + b"x")
         assert rest_of(go) == b""
     eventually(lambda: not len(server._snapshots))
 

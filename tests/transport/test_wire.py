@@ -27,8 +27,10 @@ from pyraft.messages import (
     TimeoutNowRequest,
     TimeoutNowResponse,
 )
-from pyraft.transport._parts import wire, wire_entries, wire_snapshots
-from pyraft.transport._parts.wire import METHODS, PIPELINE
+from pyraft.transport._grpc import codec as grpc_codec
+from pyraft.transport._grpc import codec as wire_snapshots
+from pyraft.transport._grpc import entries as grpc_entries
+from pyraft.transport._grpc.codec import METHODS, PIPELINE
 from tests.compiled_core import replaces_a_part
 
 GOLDEN = {
@@ -195,7 +197,7 @@ def test_a_snapshot_from_before_configurations_has_the_voters_as_of_its_index():
 
 
 def announced(**fields):
-    message = wire.pb.InstallSnapshotRequest.FromString(GOLDEN["install_snapshot_request_full"])
+    message = grpc_codec.pb.InstallSnapshotRequest.FromString(GOLDEN["install_snapshot_request_full"])
     for name, value in fields.items():
         setattr(message, name, value)
     return message.SerializeToString()
@@ -352,5 +354,5 @@ def test_entries_are_not_encoded_again_for_each_follower(monkeypatch):
     monkeypatch.setattr("pyraft.log.encode_log", lambda log: encoded.append(log.index) or b"\x08\x01")
     logs = [Log(i, 1, LogType.COMMAND, b"x") for i in range(1, 4)]
     for _follower in range(3):
-        wire_entries.encode_append_entries(AppendEntriesRequest(HEADER, 1, entries=logs))
+        grpc_entries.encode_append_entries(AppendEntriesRequest(HEADER, 1, entries=logs))
     assert encoded == [1, 2, 3]

@@ -18,9 +18,9 @@ from ...messages import (
 from ...transport.base import IncomingRpc, ask_peer
 from .. import rpc_handlers
 from ..context import NodeContext
-from ..installing import SnapshotStep, answer_snapshot
-from ..shared.events import BootstrapRequested, LeaderQuestion, LeaderRequest, NodeFailed
-from ..shared.proposals import futures_of
+from ..install_snapshot import SnapshotStep, answer_snapshot
+from ..state.events import BootstrapRequested, LeaderQuestion, LeaderRequest, NodeFailed
+from ..state.proposals import futures_of
 
 
 class RoleName(Enum):

@@ -16,11 +16,11 @@ from ...messages import (
 )
 from ...transport.base import IncomingRpc, ask_peer
 from ..context import NodeContext
-from ..promising import begin_electing, end_electing, without_promise
+from ..read_lease import begin_electing, end_electing, without_promise
 from ..rpc_handlers import UNEXPECTED_TEXT, object_to_stray_leader
 from ..rules.election import LogPosition, is_elected
 from ..rules.timing import randomized
-from ..shared.events import (
+from ..state.events import (
     AddressLookedAt,
     BootstrapRequested,
     CampaignRequested,
@@ -40,7 +40,7 @@ from ..shared.events import (
     TransferAnswered,
     VoteReceived,
 )
-from ..shared.state import RaftState
+from ..state.node_state import RaftState
 from .base import (
     Next,
     RoleName,
@@ -53,8 +53,7 @@ from .base import (
     refuse_proposals,
     refuse_request,
 )
-from .doubles import Doubles
-from .looking_around import look_around
+from .probes import Doubles, look_around
 
 VoteRequest = RequestVoteRequest | RequestPreVoteRequest
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from .basic import Fault, any_server
-from .crashes import Crash, CrashAll, Freeze, FreezeAll, RestartStorm, SlowRestart, StarveThreads, Stop
-from .disks import (
+from .base import Fault, any_server
+from .disk import (
     AskForSnapshot,
     DamagedSnapshot,
     FailingDisk,
@@ -14,7 +13,7 @@ from .disks import (
     SlowDisk,
     ask_for_snapshot,
 )
-from .networks import (
+from .network import (
     BadNetwork,
     BridgePartition,
     FlappingPartition,
@@ -23,7 +22,22 @@ from .networks import (
     SlowLinks,
     links_between,
 )
-from .programs import BadClocks, FailingFsm, HeldAfterClockRead, RaisingFsm, SlowCallers, SlowFsm
+from .process import (
+    BadClocks,
+    Crash,
+    CrashAll,
+    FailingFsm,
+    Freeze,
+    FreezeAll,
+    HeldAfterClockRead,
+    RaisingFsm,
+    RestartStorm,
+    SlowCallers,
+    SlowFsm,
+    SlowRestart,
+    StarveThreads,
+    Stop,
+)
 
 __all__ = [
     "AskForSnapshot",

@@ -16,14 +16,13 @@ from ...errors import RaftError
 from ...fsm import FSM
 from ...log import Log
 from ...recovery import recover_cluster
-from ..judges.question_watch import Kind
-from ..world.asking import ask
-from ..world.sim_network import SimTransport
-from ..world.sim_runtime import SimRuntime
-from ..world.sim_snapshots import SimSnapshotStore
-from ..world.sim_store import SimStore
-from ..world.tasks import Group
-from .basic import Fault
+from ..checkers.futures import Kind
+from ..harness.calls import ask
+from ..sim.network import SimTransport
+from ..sim.runtime import SimRuntime
+from ..sim.stores import SimSnapshotStore, SimStore
+from ..sim.tasks import Group
+from .base import Fault
 
 if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer

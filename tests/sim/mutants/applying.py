@@ -7,32 +7,32 @@ from .mutant import Edit, Mutant
 MUTANTS = [
     Mutant(
         "leaders-state-machine-gets-another-instant",
-        "core/roles/appending.py",
+        "core/leader/append.py",
         "            logs.append(Log(index, term, kind, data, extensions, now, encoded))\n",
         "            logs.append(Log(index, term, kind, data, extensions, now + len(logs), encoded))\n",
         "§5.4.3: the same entry for every state machine, with all that it has",
     ),
     Mutant(
         "applied-before-the-snapshot-is-restored",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "                self._fsm.restore(source)\n",
         "                self._stands_at(meta)\n                self._fsm.restore(source)\n",
         "dissertation §6.4, step 4: who reads at the applied index finds that state",
     ),
     Mutant(
         "entry-applied-twice",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "            self._apply(logs, None)\n",
         "            self._apply(logs, None)\n            self._apply(logs[-1:], None)\n",
         "§5.3: each entry is applied once",
         also=(
             Edit(
-                "core/threads/fsm_runner.py",
+                "core/apply/fsm_runner.py",
                 "        if logs[0].index <= self.applied_index:  # committed_up_to() was faster\n",
                 "        if logs[0].index < self.applied_index:\n",
             ),
             Edit(
-                "core/threads/fsm_runner.py",
+                "core/apply/fsm_runner.py",
                 "        if logs and logs[0].index != self.applied_index + 1:\n",
                 "        if logs and logs[0].index > self.applied_index + 1:\n",
             ),
@@ -40,13 +40,13 @@ MUTANTS = [
     ),
     Mutant(
         "entries-of-earlier-terms-not-applied",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "            self.apply_up_to(first - 1)\n",
         "            self.applied_index = first - 1\n",
         "§5.4.3: state machines apply the entries in order, without a gap",
         also=(
             Edit(
-                "core/roles/committing.py",
+                "core/leader/inflight.py",
                 "            node.fsm.committed_up_to(min(commit, self.first_of_term - 1))\n",
                 "            pass\n",
             ),
@@ -54,14 +54,14 @@ MUTANTS = [
     ),
     Mutant(
         "restart-applies-from-the-end-of-the-log",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "        self.applied_index = 0\n",
         "        self.applied_index = log.last.index\n",
         "Figure 2: lastApplied is volatile, and so is a state machine without a snapshot",
     ),
     Mutant(
         "applied-index-published-before-applying",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "            error = result = None\n            if log.type is COMMAND:\n",
         "            error = result = None\n            self.applied_index = log.index\n"
         "            if log.type is COMMAND:\n",
@@ -70,14 +70,14 @@ MUTANTS = [
     ),
     Mutant(
         "fatal-fsm-error-taken-as-an-answer",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "        if fatal:\n            self._fail(error, log, future)",
         "        if fatal and log is None:\n            self._fail(error, log, future)",
         "docs/design/state-machines: what depends on the server stops it",
     ),
     Mutant(
         "look-up-marked-as-taken-after-reading",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "                    event.taken = True\n                    self.apply_up_to(event.target)\n",
         "                    self.apply_up_to(event.target)\n                    event.taken = True\n",
         "fsm_runner.py: main writes the target and then looks at taken; the FSM thread the other way round",
@@ -85,7 +85,7 @@ MUTANTS = [
     ),
     Mutant(
         "only-one-piece-of-the-log-applied",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "        while self.applied_index < last and not self.stopping:\n            try:",
         "        if self.applied_index < last and not self.stopping:\n            try:",
         "1: one read was always enough in the tests",
@@ -106,7 +106,7 @@ MUTANTS = [
     ),
     Mutant(
         "backlog-that-a-snapshot-replaced-taken-for-damage",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "if self._waits_for_snapshot(self.applied_index + 2):",
         "if self._waits_for_snapshot(self.applied_index + 1):",
         "1: a follower that reads its backlog piece by piece stops as damaged when a snapshot takes "
@@ -114,7 +114,7 @@ MUTANTS = [
     ),
     Mutant(
         "look-up-reaches-past-commands-that-have-futures",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "        self._look_up = None  # one that waits must not reach into what stands behind it\n",
         "",
         "5: commands of a leader with a slow state machine are told that the server has stopped, and "

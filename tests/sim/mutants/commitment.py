@@ -29,7 +29,7 @@ MUTANTS = [
     ),
     Mutant(
         "own-copy-counted-before-the-flush",
-        "core/roles/appending.py",
+        "core/leader/append.py",
         "        node.state.log.write_staged(node.state.commit_index)\n",
         '        node.spawn("flush", lambda: node.state.log._store.store_logs(logs))\n',
         "dissertation §10.2.1: the leader counts itself only after its own write",
@@ -37,21 +37,21 @@ MUTANTS = [
     ),
     Mutant(
         "match-taken-from-the-end-of-the-peers-log",
-        "core/threads/peer_answers.py",
+        "core/replication/append_entries.py",
         "                self._to_main(PeerMatched(session, request.prev_log_entry + len(request.entries), took))",
         "                self._to_main(PeerMatched(session, response.last_log, took))",
         "Figure 2: matchIndex is known to be replicated; the rest of a log may be leftovers (etcd #5571)",
     ),
     Mutant(
         "refusal-counted-as-a-match",
-        "core/threads/peer_answers.py",
+        "core/replication/append_entries.py",
         "            asked = session.heard(sent_at)\n            if response.success:\n",
         "            asked = session.heard(sent_at)\n            if response:\n",
         "Figure 2, Rules for Servers, Leaders: matchIndex moves if successful (hashicorp/raft C18)",
         also=(
             # Behind the no-op, as Figure 2 has it; ours begins at what is known to be committed.
             Edit(
-                "core/threads/peer_progress.py",
+                "core/replication/progress.py",
                 "self.next = self._first = session.next_index\n",
                 "self.next = self._first = log.last.index + 2\n",
             ),
@@ -59,7 +59,7 @@ MUTANTS = [
     ),
     Mutant(
         "match-taken-from-what-was-sent-since",
-        "core/threads/peer_answers.py",
+        "core/replication/append_entries.py",
         "                self._to_main(PeerMatched(session, request.prev_log_entry + len(request.entries), took))",
         "                self._to_main(PeerMatched(session, session.next_index - 1, took))",
         "Figure 2: matchIndex is what this answer proves (nextIndex - 1 is a classic of students' Rafts)",
@@ -67,7 +67,7 @@ MUTANTS = [
     ),
     Mutant(
         "answers-of-an-older-stream-taken",
-        "core/threads/replicator.py",
+        "core/replication/replicator.py",
         "        stream, answers = Stream(), self._answers\n",
         "        stream, answers = Stream(), self._answers\n"
         '        stream.answers = self._window.__dict__.setdefault("answers", stream.answers)\n',
@@ -76,7 +76,7 @@ MUTANTS = [
     ),
     Mutant(
         "answers-matched-to-requests-of-a-broken-stream",
-        "core/threads/replicator.py",
+        "core/replication/replicator.py",
         "        stream, answers = Stream(), self._answers\n",
         "        stream, answers = Stream(), self._answers\n"
         '        stream.unanswered = self._window.__dict__.setdefault("unanswered", stream.unanswered)\n',
@@ -89,18 +89,22 @@ MUTANTS = [
         "    last_proven = request.prev_log_entry + len(request.entries)\n",
         "    last_proven = state.log.last.index\n",
         "hashicorp/raft E10; Figure 2, AppendEntries, step 5: the index of the last *new* entry",
-        also=(Edit("core/threads/peer_requests.py", "        commit = min(commit, prev + len(logs))\n", ""),),
+        also=(
+            Edit(
+                "core/replication/append_entries.py", "        commit = min(commit, prev + len(logs))\n", ""
+            ),
+        ),
     ),
     Mutant(
         "request-names-more-commits-than-it-proves",
-        "core/threads/peer_requests.py",
+        "core/replication/append_entries.py",
         "        commit = min(commit, prev + len(logs))\n",
         "",
         "etcd: a message's commit is at most what it proves; hashicorp followers believe it (E10)",
     ),
     Mutant(
         "everything-stored-counts-as-committed-after-a-restart",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "        self.configurations = _read_configurations(log_store, self.log, snapshot)\n",
         "        self.configurations = _read_configurations(log_store, self.log, snapshot)\n"
         "        self.commit_index = self.log.last.index\n",
@@ -108,14 +112,14 @@ MUTANTS = [
     ),
     Mutant(
         "commit-news-only-with-entries",
-        "core/threads/replicator.py",
+        "core/replication/replicator.py",
         "            if leadership.commit_index > progress.commit_sent:\n",
         "            if leadership.commit_index > progress.next:\n",
         "§5.3: followers learn of the commit with the next message, also when nobody writes any more",
     ),
     Mutant(
         "poke-before-the-entries-are-there",
-        "core/roles/appending.py",
+        "core/leader/append.py",
         "        size = node.state.log.stage(logs)\n",
         "        for peer in self._peers.by_id.values():\n"
         "            peer.replicator.poke()\n"
@@ -123,7 +127,7 @@ MUTANTS = [
         "docs/design/threads: a poke says that there is news already",
         also=(
             Edit(
-                "core/roles/appending.py",
+                "core/leader/append.py",
                 "            if peer.replicator.offer(logs, size, before, began)\n",
                 "            if not peer\n",
             ),
@@ -132,7 +136,7 @@ MUTANTS = [
     ),
     Mutant(
         "two-threads-on-one-stream",
-        "core/threads/replicator.py",
+        "core/replication/replicator.py",
         " or not self._turn.take():\n            self._news.poke()\n",
         ":\n            self._news.poke()\n",
         "docs/design/threads: who works on a stream has the turn",
@@ -140,7 +144,7 @@ MUTANTS = [
     ),
     Mutant(
         "turn-not-waited-for",
-        "core/threads/peer_turn.py",
+        "core/replication/flow_control.py",
         "        if not self.take():\n            self._is_wanted = True\n"
         "            while not self.take():\n                events.append(self._inbox.take())\n"
         "            self._is_wanted = False\n",
@@ -150,7 +154,7 @@ MUTANTS = [
     ),
     Mutant(
         "turn-given-back-in-silence",
-        "core/threads/peer_turn.py",
+        "core/replication/flow_control.py",
         "        if self._is_wanted:  # looked at last: whoever wants it looks for it after saying so\n"
         "            self._inbox.put(_TurnIsBack())\n",
         "",
@@ -159,7 +163,7 @@ MUTANTS = [
     ),
     Mutant(
         "nobody-looks-for-the-answer",
-        "core/threads/replicator.py",
+        "core/replication/replicator.py",
         "        return is_sent and self._wakes_at > now + min(commit_timeout, self._window.patience / 4)\n",
         "        return False\n",
         "§5.3: followers learn of the commit with the next message, also when nobody writes any more",
@@ -167,7 +171,7 @@ MUTANTS = [
     ),
     Mutant(
         "commit-index-on-disk-ahead-of-the-commit",
-        "core/roles/appending.py",
+        "core/leader/append.py",
         "        node.state.log.write_staged(node.state.commit_index)\n",
         "        node.state.log.write_staged(logs[-1].index)\n",
         "node_log.py: what is stored as committed is applied at the next start",
@@ -181,21 +185,21 @@ MUTANTS = [
     ),
     Mutant(
         "who-comes-back-is-told-at-the-next-command",
-        "core/threads/heartbeat.py",
+        "core/replication/heartbeat.py",
         "            self._failures = 0\n            self._on_reachable()\n",
         "            self._failures = 0\n",
         "6: the next command wakes the other thread as well",
     ),
     Mutant(
         "who-forgot-the-last-commit-looks-as-before",
-        "core/threads/heartbeat.py",
+        "core/replication/heartbeat.py",
         "response.last_log < holds or 0 < response.hint_index <= knows",
         "response.last_log < holds",
         "6: whoever has all entries has everything",
     ),
     Mutant(
         "first-question-after-a-return-names-no-commit",
-        "core/threads/peer_requests.py",
+        "core/replication/append_entries.py",
         "        commit = min(commit, prev + len(logs))\n        request",
         "        commit = min(commit, prev + len(logs)) if logs else 0\n        request",
         "6: 'a question without entries commits nothing'",

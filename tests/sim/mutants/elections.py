@@ -23,7 +23,8 @@ MUTANTS = [
                 "        before = node.state.ballot\n"
                 "        rpc.respond(rpc_handlers.answer_request(node, rpc.request))\n"
                 "        if node.state.ballot != before:\n"
-                "            from pyraft.core.shared.state import BALLOT_KEY, encode_ballot\n\n"
+                "            from pyraft.core.state.state import BALLOT_KEY, encode_ballot\n"
+                "\n"
                 "            node.state._stable.set(BALLOT_KEY, encode_ballot(node.state.ballot))",
             ),
         ),
@@ -39,7 +40,8 @@ MUTANTS = [
                 "core/roles/candidate.py",
                 "                self._ask_voter(voter, request)\n",
                 "                self._ask_voter(voter, request)\n"
-                "        from pyraft.core.shared.state import BALLOT_KEY, encode_ballot\n\n"
+                "        from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot\n"
+                "\n"
                 "        state._stable.set(BALLOT_KEY, encode_ballot(state.ballot))\n",
             ),
         ),
@@ -47,7 +49,7 @@ MUTANTS = [
     ),
     Mutant(
         "ballot-in-memory-before-disk",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "        try:\n            self._stable.set(BALLOT_KEY, encode_ballot(ballot))",
         "        self.ballot = ballot\n"
         "        try:\n            self._stable.set(BALLOT_KEY, encode_ballot(ballot))",
@@ -56,7 +58,7 @@ MUTANTS = [
     ),
     Mutant(
         "term-and-vote-in-two-writes",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "            self._stable.set(BALLOT_KEY, encode_ballot(ballot))",
         "            half = Ballot(ballot.term, self.ballot.voted_for, ballot.newborn)\n"
         "            self._stable.set(BALLOT_KEY, encode_ballot(half))\n"
@@ -65,14 +67,14 @@ MUTANTS = [
     ),
     Mutant(
         "adopted-term-not-saved",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "            self.save_ballot(self.ballot.at_term(term))",
         "            self.ballot = self.ballot.at_term(term)",
         "Figure 2: currentTerm is persistent",
     ),
     Mutant(
         "restart-forgets-the-vote",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "        self.ballot = load_ballot(stable_store)\n",
         "        stored = load_ballot(stable_store)\n"
         "        self.ballot = Ballot(stored.term, None, stored.newborn)\n",
@@ -80,13 +82,13 @@ MUTANTS = [
     ),
     Mutant(
         "ballot-write-error-swallowed",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         '            raise StorageError(f"the stable store could not save term {ballot.term}: {error}") from error',
         "            pass",
         "docs/design/storage: a failed write stops the server (fsync errors in PostgreSQL, etcd)",
         also=(
             Edit(
-                "core/shared/state.py",
+                "core/state/node_state.py",
                 "encode_ballot(ballot))\n        except NodeFailedError:\n            raise",
                 "encode_ballot(ballot))\n        except NodeFailedError:\n            pass",
             ),
@@ -176,7 +178,7 @@ MUTANTS = [
     ),
     Mutant(
         "higher-term-ignored-by-the-leader",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "case HigherTermSeen(session=session) if session.alive and not self._peers.is_leaving(session):",
         "case HigherTermSeen(session=session) if not self._leadership.alive:",
         "§5.1: a leader that learns of a higher term steps down",

@@ -12,14 +12,14 @@ from .mutant import Mutant
 MUTANTS = [
     Mutant(
         "lease-never-ends",
-        "core/roles/lease.py",
+        "core/leader/check_quorum.py",
         "        if self._ends_at(now) > now:\n",
         "        if self._ends_at(now) > now or len(self._contacts()) > 1:\n",
         "dissertation §6.2: a leader that reaches no majority steps down",
     ),
     Mutant(
         "lease-counted-from-the-answer",
-        "core/shared/leadership.py",
+        "core/state/leadership.py",
         "        if sent_at > self.contact:\n            self.contact = sent_at",
         "        import inspect\n\n"
         "        caller = inspect.currentframe().f_back.f_locals['self']\n"
@@ -28,7 +28,7 @@ MUTANTS = [
     ),
     Mutant(
         "commands-refused-for-good-after-a-transfer",
-        "core/roles/transfer.py",
+        "core/leader/transfer.py",
         "        self._node.notifier.fail([future], lambda: TransferFailedError(text))\n        self._clear()\n",
         "        self._node.notifier.fail([future], lambda: TransferFailedError(text))\n        self._deadline = inf\n",
         "hashicorp/raft: leadershipTransferInProgress was left set after a failed transfer",
@@ -49,7 +49,7 @@ MUTANTS = [
     ),
     Mutant(
         "order-to-stand-sent-after-the-transfer-failed",
-        "core/roles/transfer.py",
+        "core/leader/transfer.py",
         "            if self._future is not future:\n"
         "                return  # this thread was held up, and the transfer given up: the leader is to stay\n",
         "",
@@ -65,21 +65,21 @@ MUTANTS = [
     ),
     Mutant(
         "who-stepped-down-says-that-it-has-stopped",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        return NotLeaderError(self._node.id, None, None)\n",
         "        return RaftShutdownError(failure=self._failure)\n",
         "5: two ends of a leadership get one error",
     ),
     Mutant(
         "leader-speaks-while-its-disk-stalls",
-        "core/shared/leadership.py",
+        "core/state/leadership.py",
         "        return self.alive and (began is None or now - began < patience)\n",
         "        return self.alive\n",
         "9: a leader that cannot commit anything, and keeps the others from electing one who can",
     ),
     Mutant(
         "lease-not-looked-at-while-commands-wait",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        if now >= self._lease.check_at:\n",
         "        if now >= self._lease.check_at and not self._commits.in_flight:\n",
         "9: a leader that hears nobody keeps the others from electing a better one",
@@ -93,14 +93,14 @@ MUTANTS = [
     ),
     Mutant(
         "late-request-of-a-former-leader-deposes",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        if term is not None and term >= self._leadership.term:\n",
         "        if term is not None:\n",
         "4: one late heartbeat of an earlier term makes a healthy leader step down",
     ),
     Mutant(
         "transfer-forgotten-before-the-target-was-told",
-        "core/roles/transfer.py",
+        "core/leader/transfer.py",
         "        else:\n"
         '            self._fail("this server stopped leading before the target had caught up")\n',
         "",
@@ -108,14 +108,14 @@ MUTANTS = [
     ),
     Mutant(
         "new-leader-keeps-office-until-its-first-commit",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "            if self._lease.has_ended():\n",
         "            if self._may_read() and self._lease.has_ended():\n",
         "9: a leader that hears nobody from its election on never steps down, and keeps the others quiet",
     ),
     Mutant(
         "leader-on-its-way-out-needs-no-majority",
-        "core/roles/lease.py",
+        "core/leader/check_quorum.py",
         "        now = self._node.runtime.now()\n        if self._ends_at(now) > now:\n",
         "        if not self._node.state.is_voter:\n"
         "            return False  # it goes anyway, once its removal is committed\n"
@@ -133,14 +133,14 @@ MUTANTS = [
     ),
     Mutant(
         "leader-steps-down-for-a-term-that-was-only-asked-about",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        if node.state.ballot.term > self._leadership.term:\n",
         '        if getattr(request, "term", 0) > self._leadership.term:\n',
         "9: a deaf server's requests for votes end the office of a leader that has refused them",
     ),
     Mutant(
         "late-answer-takes-the-contact-back",
-        "core/shared/leadership.py",
+        "core/state/leadership.py",
         "        if sent_at > self.contact:\n            self.contact = sent_at\n",
         "        self.contact = sent_at\n",
         "4: a leader whose heartbeats are all answered steps down because an answer to older entries "
@@ -148,7 +148,7 @@ MUTANTS = [
     ),
     Mutant(
         "every-command-puts-the-leaders-timer-off",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "                    wake_at = min(wake_at, self._callers.ends_at)\n",
         "                    latest = node.runtime.now() + node.config.leader_lease_timeout\n"
         "                    wake_at = min(latest, self._callers.ends_at)\n",

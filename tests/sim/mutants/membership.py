@@ -7,14 +7,14 @@ from .mutant import Mutant
 MUTANTS = [
     Mutant(
         "change-upon-a-configuration-that-is-gone",
-        "core/rules/reconfiguration.py",
+        "core/rules/membership.py",
         "    if change.prev_index and change.prev_index != index:\n",
         "    if change.prev_index > index:\n",
         "hashicorp/raft: prevIndex, compare and set",
     ),
     Mutant(
         "change-answered-before-it-is-committed",
-        "core/roles/membership_changes.py",
+        "core/leader/membership.py",
         "        self._leader.append_configuration(after, request.future)\n",
         "        self._leader.append_configuration(after, request.future)\n"
         "        request.future.try_set_result(None)\n",
@@ -36,14 +36,14 @@ MUTANTS = [
     ),
     Mutant(
         "two-changes-in-flight",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        return self._may_read() and configurations.latest_index == configurations.committed_index\n",
         "        return self._may_read() and configurations.latest_index > 0\n",
         "dissertation §4.1: one change at a time",
     ),
     Mutant(
         "change-before-an-entry-of-the-own-term",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        return self._may_read() and configurations.latest_index == configurations.committed_index\n",
         "        return configurations.latest_index == configurations.committed_index\n",
         "the erratum to dissertation §4.1 (raft-dev, 2015): commit an own-term entry first",
@@ -57,49 +57,49 @@ MUTANTS = [
     ),
     Mutant(
         "restart-forgets-changes-of-members",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "    if not log.first_index:\n        return found\n",
         "    if not log.first_index or snapshot is not None:\n        return found\n",
         "dissertation §4.1: the latest configuration in the log, not the snapshot's",
     ),
     Mutant(
         "nonvoters-count-for-the-commit",
-        "core/roles/committing.py",
+        "core/leader/inflight.py",
         "        for voter in state.configuration.voters:\n",
         "        for voter in state.configuration.servers:\n",
         "dissertation §4.2.1: nonvoting members are not counted for majorities",
     ),
     Mutant(
         "nonvoters-keep-a-leader-in-office",
-        "core/roles/peers.py",
+        "core/leader/peers.py",
         "        for voter in self._node.state.configuration.voters:\n",
         "        for voter in self._node.state.configuration.servers:\n",
         "dissertation §4.2.1, §6.2: a majority of the voters (hashicorp/raft counted nonvoters)",
     ),
     Mutant(
         "leader-that-is-no-voter-counts-itself",
-        "core/roles/committing.py",
+        "core/leader/inflight.py",
         "        matched = []\n",
         "        matched = [] if state.is_voter else [self.written] * 2\n",
         "dissertation §4.2.2: a leader that removes itself does not count itself in majorities",
     ),
     Mutant(
         "removed-leader-stays",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        if node.state.is_voter:\n            return\n        removed",
         "        if node.state.configuration.servers:\n            return\n        removed",
         "dissertation §4.2.2: it steps down once the configuration without it is committed",
     ),
     Mutant(
         "match-index-kept-for-a-server-that-comes-again",
-        "core/roles/peers.py",
+        "core/leader/peers.py",
         "            peer = self.by_id.pop(id)\n            self._publish_sessions()",
         "            peer = self.by_id[id]\n            self._publish_sessions()",
         "sessions.py: facts of another membership spell are dropped (hashicorp/raft, repl goroutines)",
     ),
     Mutant(
         "majority-of-the-committed-configuration",
-        "core/roles/committing.py",
+        "core/leader/inflight.py",
         "        for voter in state.configuration.voters:\n",
         "        for voter in state.configurations.committed.voters:\n",
         "dissertation §4.1: a configuration is used as soon as it is in the log, for its own entry, too",
@@ -114,14 +114,14 @@ MUTANTS = [
     ),
     Mutant(
         "removed-server-deposes-the-leader",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "if session.alive and not self._peers.is_leaving(session):",
         "if session.alive:",
         "4: who is told of its removal may have stood for election meanwhile",
     ),
     Mutant(
         "change-forgotten-while-its-address-is-looked-at",
-        "core/roles/membership_changes.py",
+        "core/leader/membership.py",
         "        if self._looking is not None:\n            requests.append(self._looking)\n",
         "",
         "5: a request that is in no list for a moment",
@@ -135,7 +135,7 @@ MUTANTS = [
     ),
     Mutant(
         "removed-voter-never-stands",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "        return self.is_voter or was_voter\n",
         "        return self.is_voter or (was_voter and known.latest.find(self.server_id) is not None)\n",
         "2: a server that alone holds its uncommitted removal does not stand, and the others cannot win",
@@ -149,7 +149,7 @@ MUTANTS = [
     ),
     Mutant(
         "moved-voter-counts-as-just-heard",
-        "core/roles/peers.py",
+        "core/leader/peers.py",
         "                contact = known.session.contact\n"
         "                known.end()\n"
         "                self.start(server)\n"
@@ -159,7 +159,7 @@ MUTANTS = [
     ),
     Mutant(
         "voter-that-catches-up-forgotten-at-a-step-down",
-        "core/roles/membership_changes.py",
+        "core/leader/membership.py",
         "        if self._catching_up is not None:\n"
         "            requests.append(self._catching_up.request)\n"
         "        if self._looking is not None:\n",
@@ -202,7 +202,7 @@ MUTANTS = [
     ),
     Mutant(
         "change-that-changes-nothing-answered-at-once",
-        "core/roles/membership_changes.py",
+        "core/leader/membership.py",
         "        if request is not self._looked and self._look(request, "
         "configurations.latest.find(change.id)):\n",
         "        if after == configurations.latest:  # not worth an entry\n"
@@ -216,7 +216,7 @@ MUTANTS = [
     ),
     Mutant(
         "removed-server-let-go-but-not-ended",
-        "core/roles/peers.py",
+        "core/leader/peers.py",
         "                self._leaving.pop(id).peer.end()\n",
         "                del self._leaving[id]\n",
         "4: the leader goes on talking to a removed server, and steps down for the higher term that "
@@ -224,7 +224,7 @@ MUTANTS = [
     ),
     Mutant(
         "ballot-without-a-first-entry-counts-as-a-beginning",
-        "core/roles/arrival.py",
+        "core/roles/discovery.py",
         "        ballot, is_new = ballot_on_arrival(state.ballot, node.id, self._heard)\n",
         "        ballot, is_new = ballot_on_arrival(state.ballot, node.id, self._heard)\n"
         "        is_new = is_new and not state.ballot.term  # nobody begins a cluster twice\n",

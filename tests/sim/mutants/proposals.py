@@ -7,29 +7,29 @@ from .mutant import Edit, Mutant
 MUTANTS = [
     Mutant(
         "in-flight-list-kept-across-a-step-down",
-        "core/roles/committing.py",
+        "core/leader/inflight.py",
         "        self.in_flight: deque[Batch] = deque()",
         '        self.in_flight: deque[Batch] = node.__dict__.setdefault("in_flight", deque())',
         "ARCHITECTURE, idea 3: what a leader knew goes when it goes",
-        also=(Edit("core/roles/committing.py", "        self.in_flight.clear()\n", ""),),
+        also=(Edit("core/leader/inflight.py", "        self.in_flight.clear()\n", ""),),
     ),
     Mutant(
         "in-flight-futures-never-fail",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        futures = self._commits.give_up() + futures_of(self._appending.taken)\n",
         "        futures = futures_of(self._appending.taken)\n",
         "docs/design/threads: whoever stops fails what it still holds (hashicorp/raft F3)",
     ),
     Mutant(
         "lost-command-succeeds",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        node.notifier.fail(futures, lost)\n",
         "        for future in futures:\n            node.notifier.resolve(future)\n",
         "§8: success means that the command is committed",
     ),
     Mutant(
         "open-outcome-told-as-not-applied",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        def lost() -> LeadershipLostError:\n",
         "        def lost() -> LeadershipLostError:\n"
         "            from pyraft.errors import NotLeaderError\n\n"
@@ -38,21 +38,21 @@ MUTANTS = [
     ),
     Mutant(
         "unapplied-at-a-shutdown-told-as-not-applied",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "lambda: RaftShutdownError(outcome_unknown=True, failure=failure),",
         "lambda: RaftShutdownError(failure=failure),",
         "docs/design/threads: what is in the log may still be applied",
     ),
     Mutant(
         "partly-committed-batch-mixes-up-its-futures",
-        "core/roles/committing.py",
+        "core/leader/inflight.py",
         "                rest = Batch(batch.logs[count:], batch.futures[count:], batch.began)",
         "                rest = Batch(batch.logs[count:], batch.futures[: len(batch.logs) - count], batch.began)",
         "docs/design/threads: futures are matched by index and term",
     ),
     Mutant(
         "uncommitted-rest-of-a-batch-applied",
-        "core/roles/committing.py",
+        "core/leader/inflight.py",
         "            if batch.last > commit:\n",
         "            if batch.last > commit + 10**9:\n",
         "Figure 2: only entries up to commitIndex are applied",
@@ -65,13 +65,13 @@ MUTANTS = [
         "docs/design/threads: futures resolve exactly once, whoever dies",
         also=(
             Edit(
-                "core/roles/committing.py",
+                "core/leader/inflight.py",
                 "            futures.extend(batch.futures)\n",
                 "            futures.extend(batch.futures)\n"
                 "            self._handed = [*getattr(self, '_handed', [])[-50:], *batch.futures]\n",
             ),
             Edit(
-                "core/roles/leader.py",
+                "core/leader/leader.py",
                 "        futures = self._commits.give_up() + futures_of(self._appending.taken)\n",
                 "        futures = self._commits.give_up() + futures_of(self._appending.taken)\n"
                 "        handed = getattr(self._commits, '_handed', [])\n"
@@ -82,7 +82,7 @@ MUTANTS = [
     ),
     Mutant(
         "batch-at-hand-forgotten-at-the-end",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "            self._inbox.close(self._dispose)\n            self._dispose(self._batch)\n",
         "            self._inbox.close(self._dispose)\n",
         "hashicorp/raft F3: entries that were taken when the FSM thread ends are never resolved",
@@ -90,7 +90,7 @@ MUTANTS = [
     ),
     Mutant(
         "fsm-queue-not-drained-at-the-end",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "            self.stopping = True\n            self._inbox.close(self._dispose)\n",
         "            self.stopping = True\n",
         "docs/design/threads: every hand-over is put, then look whether the receiver has closed (hashicorp/raft F3)",
@@ -105,7 +105,7 @@ MUTANTS = [
     ),
     Mutant(
         "barrier-answered-at-its-commit",
-        "core/roles/committing.py",
+        "core/leader/inflight.py",
         "            node.fsm.committed(logs, futures)\n",
         "            from pyraft.log import LogType\n\n"
         "            for log, future in zip(logs, futures, strict=True):\n"
@@ -126,14 +126,14 @@ MUTANTS = [
     ),
     Mutant(
         "unapplied-bytes-never-given-back",
-        "core/roles/appending.py",
+        "core/leader/append.py",
         "            self._unapplied_bytes -= self._unapplied.popleft()[1]\n",
         "            self._unapplied.popleft()\n",
         "7: a counter leaks; the leader stops taking commands after 64 MB",
     ),
     Mutant(
         "bytes-of-taken-commands-never-given-back",
-        "core/shared/proposals.py",
+        "core/state/proposals.py",
         "        self._bytes -= size\n        return taken\n",
         "        return taken\n",
         "7: a counter leaks where a part of the queue is taken, not where all of it is",
@@ -158,28 +158,28 @@ MUTANTS = [
     ),
     Mutant(
         "last-applied-batch-still-counts-as-unapplied",
-        "core/roles/appending.py",
+        "core/leader/append.py",
         "self._unapplied[0][0] <= applied:",
         "self._unapplied[0][0] < applied:",
         "7: the newest batch stays counted at rest, and after a large one the leader takes no more commands",
     ),
     Mutant(
         "command-larger-than-a-batch-blocks-the-queue",
-        "core/shared/proposals.py",
+        "core/state/proposals.py",
         "if count and (count >= max_count or size + more > max_bytes):",
         "if count >= max_count or size + more > max_bytes:",
         "1: a command above max_append_bytes is never taken, and all commands behind it wait with it",
     ),
     Mutant(
         "bytes-of-refused-commands-count-as-waiting",
-        "core/shared/proposals.py",
+        "core/state/proposals.py",
         "            count, size = len(items), size + self._bytes\n",
         "            self._bytes += size\n            count, size = len(items), self._bytes\n",
         "7: commands that found the queue full stay counted, and afterwards an empty queue looks full",
     ),
     Mutant(
         "one-applied-batch-given-back-at-a-time",
-        "core/roles/appending.py",
+        "core/leader/append.py",
         "        while self._unapplied and self._unapplied[0][0] <= applied:\n",
         "        if self._unapplied and self._unapplied[0][0] <= applied:\n",
         "7: applied batches still count as unapplied, and a leader near its limit holds commands "

@@ -12,56 +12,56 @@ from .mutant import Mutant
 MUTANTS = [
     Mutant(
         "read-without-a-round",
-        "core/roles/read_rounds.py",
+        "core/leader/read_index.py",
         "        confirmed = majority_contact(self._contacts())\n",
         "        confirmed = inf\n",
         "dissertation §6.4, step 3: a leader may have been deposed without knowing",
     ),
     Mutant(
         "read-confirmed-by-an-earlier-answer",
-        "core/roles/read_rounds.py",
+        "core/leader/read_index.py",
         "        confirmed = majority_contact(self._contacts())\n",
         "        confirmed = majority_contact(self._contacts()) + self._node.config.leader_lease_timeout\n",
         "dissertation §6.4, step 3: the round begins after the question",
     ),
     Mutant(
         "read-before-an-entry-of-the-own-term",
-        "core/roles/read_rounds.py",
+        "core/leader/read_index.py",
         "        if may_read:\n",
         "        if may_read is not None:\n",
         "dissertation §6.4, step 1: a new leader's commit index may be behind",
     ),
     Mutant(
         "new-leader-reads-and-changes-at-once",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        return self._node.state.commit_index >= self._commits.first_of_term and",
         "        return self._node.state.commit_index >= 0 and",
         "dissertation §6.4, step 1, and the erratum to §4.1: not before an entry of its own term is committed",
     ),
     Mutant(
         "read-that-does-not-wait-for-the-state-machine",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "            if read.target > self.applied_index:\n                later.append(read)\n",
         "            if read.target > self.applied_index + 1_000_000:\n                later.append(read)\n",
         "dissertation §6.4, step 4: wait until the state machine has got that far",
     ),
     Mutant(
         "read-answered-with-a-backup-right-behind-it",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "        if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:\n",
         "        if self._fsm_log.snapshot.index > self.applied_index:\n",
         "docs/how-to/read-consistently.md: a read does not complete while a backup is being restored",
     ),
     Mutant(
         "read-answered-with-a-snapshot-right-behind-it",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "        if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:\n",
         "        if self.is_on_trial:\n",
         "docs/how-to/read-consistently.md: a leader's snapshot may be a backup that is never committed",
     ),
     Mutant(
         "read-at-the-own-commit-index",
-        "core/threads/reads.py",
+        "core/read_index.py",
         '            return ReadTimeoutError("no leader is known")\n',
         '            return ReadTimeoutError("no leader is known")\n'
         "        if node.state.role is not RaftState.LEADER:\n            return node.state.commit_index\n",
@@ -69,14 +69,14 @@ MUTANTS = [
     ),
     Mutant(
         "late-reads-join-the-question-under-way",
-        "core/threads/reads.py",
+        "core/read_index.py",
         "                self._waiting.append(event)\n                self._soonest",
         "                (self._asking or self._waiting).append(event)\n                self._soonest",
         "3: one question for all that wait, also for those who came after it was asked",
     ),
     Mutant(
         "one-proof-for-all-questions",
-        "core/roles/read_rounds.py",
+        "core/leader/read_index.py",
         "        done = [asked for asked in self._asked if asked.at < confirmed]\n"
         "        self._asked = [asked for asked in self._asked if asked.at >= confirmed]\n",
         "        done = self._asked if self._asked[0].at < confirmed else []\n"
@@ -85,7 +85,7 @@ MUTANTS = [
     ),
     Mutant(
         "every-question-puts-the-answer-off",
-        "core/roles/read_rounds.py",
+        "core/leader/read_index.py",
         "        self._asked += [_Asked(now, commit, answer) for answer in answers]\n",
         "        self._asked = [asked._replace(at=now) for asked in self._asked]\n"
         "        self._asked += [_Asked(now, commit, answer) for answer in answers]\n",
@@ -93,42 +93,42 @@ MUTANTS = [
     ),
     Mutant(
         "questions-forgotten-when-a-leader-steps-down",
-        "core/roles/read_rounds.py",
+        "core/leader/read_index.py",
         "        answers = [*self._early, *(asked.answer for asked in self._asked)]\n",
         "        answers = [*self._early]\n",
         "5: one of two lists is forgotten at the end",
     ),
     Mutant(
         "answer-of-an-earlier-round-taken",
-        "core/threads/reads.py",
+        "core/read_index.py",
         "            if answer is not None and answer.round is this_round:\n",
         "            if answer is not None:\n",
         "3: after one round ran out of time reads get the answer to an earlier question, and are stale",
     ),
     Mutant(
         "round-cut-to-the-least-patient-reader",
-        "core/threads/reads.py",
+        "core/read_index.py",
         "        most_patient = max(read.deadline for read in self._asking)\n",
         "        most_patient = min(read.deadline for read in self._asking)\n",
         "3: while impatient readers keep coming over a slow link, the patient ones get no answer either",
     ),
     Mutant(
         "later-read-index-replaces-those-that-wait",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "                    self._reads.append(event)\n",
         "                    self._reads = [event]  # rounds come one after the other\n",
         "3: reads that wait for a lagging state machine are dropped when the next round is confirmed",
     ),
     Mutant(
         "reads-that-came-during-a-failed-round-lost",
-        "core/threads/reads.py",
+        "core/read_index.py",
         "            self._waiting = reads + self._waiting\n",
         "            self._waiting = reads\n",
         "5: a read that comes while a round fails is never answered, not even at its deadline",
     ),
     Mutant(
         "reads-finished-with-the-oldest-that-waits",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "            if read.target > self.applied_index:\n",
         "            if self._reads[0].target > self.applied_index:  # they come in the order of "
         "their indexes\n",
@@ -137,7 +137,7 @@ MUTANTS = [
     ),
     Mutant(
         "questions-that-wait-together-share-the-first-index",
-        "core/roles/read_rounds.py",
+        "core/leader/read_index.py",
         "        now, commit = self._node.runtime.now(), self._node.state.commit_index\n",
         "        now = self._node.runtime.now()\n"
         "        commit = self._asked[-1].commit if self._asked else self._node.state.commit_index\n",
@@ -146,7 +146,7 @@ MUTANTS = [
     ),
     Mutant(
         "deadlines-of-reads-between-rounds-forgotten",
-        "core/threads/reads.py",
+        "core/read_index.py",
         "        left = [*self._waiting, *self._asking, *self._confirmed]\n",
         "        left = [*self._asking, *self._confirmed]\n",
         "5: once one read has timed out at a server without a leader, the others wait beyond their timeouts",

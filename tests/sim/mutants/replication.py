@@ -97,7 +97,7 @@ MUTANTS = [
     ),
     Mutant(
         "entries-labelled-with-the-live-term",
-        "core/roles/appending.py",
+        "core/leader/append.py",
         "        term = self._leadership.term\n        now",
         "        term = self._node.state.ballot.term\n        now",
         "hashicorp/raft A5, #695: entries of a term that this server does not lead",
@@ -112,27 +112,27 @@ MUTANTS = [
     ),
     Mutant(
         "no-entry-at-the-beginning-of-a-term",
-        "core/roles/leader.py",
+        "core/leader/leader.py",
         "        return self._appending.append([self._appending.first_entry()], [None])",
         "        return None",
         "§8: a leader commits a no-op at the start of its term",
     ),
     Mutant(
         "rejected-request-never-steps-back",
-        "core/threads/peer_progress.py",
+        "core/replication/progress.py",
         "        return next_index_after_hint(refused, agreement)\n",
         "        return min(refused, response.last_log + 1)\n",
         "§5.3: the leader decrements nextIndex and retries",
     ),
     Mutant(
         "deposed-leader-shows-a-mix-of-two-logs",
-        "core/threads/peer_requests.py",
+        "core/replication/append_entries.py",
         "        if not self._session.alive:\n            return None\n        self.needs_snapshot =",
         "        self.needs_snapshot =",
         "hashicorp/raft D16: prev read before and entries after the suffix was replaced",
         also=(
             Edit(
-                "core/threads/peer_requests.py",
+                "core/replication/append_entries.py",
                 "        if not self._session.may_send(self._runtime.now(), leadership.config.election_timeout):\n",
                 "        may_send = self._session.may_send(self._runtime.now(), leadership.config.election_timeout)\n"
                 "        if self._session.alive and not may_send:\n",
@@ -142,14 +142,14 @@ MUTANTS = [
     ),
     Mutant(
         "answered-requests-stay-in-flight",
-        "core/threads/peer_answers.py",
+        "core/replication/append_entries.py",
         "        self._session.in_flight = len(stream.unanswered)\n        now = self._runtime.now()\n",
         "        now = self._runtime.now()\n",
         "7: a number is set where requests go out and not where answers come in",
     ),
     Mutant(
         "returning-peer-asked-only-if-it-lacks-entries",
-        "core/threads/replicator.py",
+        "core/replication/replicator.py",
         "                    if not self._window.in_flight:\n"
         "                        self._back_to_probing()\n",
         "                    if not self._window.in_flight and self._progress.next <= "
@@ -159,21 +159,21 @@ MUTANTS = [
     ),
     Mutant(
         "bytes-of-a-forgotten-window-stay-counted",
-        "core/threads/peer_window.py",
+        "core/replication/flow_control.py",
         "        self.in_flight.clear()\n        self._bytes = 0\n",
         "        self.in_flight.clear()\n",
         "7: each broken stream leaks its bytes, until that peer gets only one request at a time",
     ),
     Mutant(
         "requests-of-a-closed-stream-stay-in-flight",
-        "core/threads/replicator.py",
+        "core/replication/replicator.py",
         "        self._session.in_flight = 0\n",
         "",
         "7: status shows requests in flight to a peer for which nothing is under way",
     ),
     Mutant(
         "checksum-of-a-later-piece-sent-with-a-repeated-one",
-        "core/threads/peer_requests.py",
+        "core/replication/append_entries.py",
         "known = value if index == prev.index else checksum.at(prev.index)",
         "known = value if index >= prev.index else checksum.at(prev.index)",
         "1: a follower that is served from the store and needs a piece again is taken for one of "
@@ -181,7 +181,7 @@ MUTANTS = [
     ),
     Mutant(
         "failed-heartbeats-never-forgiven",
-        "core/threads/heartbeat.py",
+        "core/replication/heartbeat.py",
         "                self._observe(ResumedHeartbeatObservation(session.peer.id))\n"
         "            self._failures = 0\n",
         "                self._observe(ResumedHeartbeatObservation(session.peer.id))\n",
@@ -190,7 +190,7 @@ MUTANTS = [
     ),
     Mutant(
         "heartbeats-count-as-answers-to-entries",
-        "core/threads/peer_window.py",
+        "core/replication/flow_control.py",
         "        return max(self.in_flight[0].at, self.heard_at)\n",
         "        return max(self.in_flight[0].at, self.heard_at, self._session.contact)\n",
         "6: a server that was away for a moment never gets the last entries that were lost on their "

@@ -13,21 +13,21 @@ from .mutant import Mutant
 MUTANTS = [
     Mutant(
         "snapshot-labelled-with-the-entry-before",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "                state, self.applied_index, self._applied_term, self._configuration,",
         "                state, self.applied_index - 1, self._applied_term, self._configuration,",
         "§7: last included index and term are those of the entry that the state ends with",
     ),
     Mutant(
         "snapshot-labelled-with-the-end-of-the-log",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "                state, self.applied_index, self._applied_term, self._configuration,",
         "                state, self._fsm_log.last.index, self._fsm_log.last.term, self._configuration,",
         "§7: a snapshot is of applied entries; hashicorp/raft takes index and term from two places",
     ),
     Mutant(
         "snapshot-with-the-term-of-an-earlier-entry",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "            self._applied_term = log.term\n"
         "            self.applied_index = log.index\n            if not log.index & 63:",
         "            self._applied_term = self._applied_term or log.term\n"
@@ -36,7 +36,7 @@ MUTANTS = [
     ),
     Mutant(
         "snapshot-counts-before-it-is-durable",
-        "core/threads/snapshotter.py",
+        "core/snapshot/snapshotter.py",
         "        began = self._node.runtime.now()\n        self._is_persisting = True\n",
         "        self._node.inbox.put(SnapshotTaken(captured, lambda: None))  # type: ignore[arg-type]\n"
         "        began = self._node.runtime.now()\n        self._is_persisting = True\n",
@@ -44,42 +44,42 @@ MUTANTS = [
     ),
     Mutant(
         "one-entry-too-many-compacted",
-        "core/shared/node_log.py",
+        "core/state/node_log.py",
         "        upto = min(upto, self.snapshot.index)\n",
         "        upto = min(upto, self.snapshot.index + 1)\n",
         "§7: what the snapshot covers, and no more",
     ),
     Mutant(
         "stale-snapshot-installed",
-        "core/installing.py",
+        "core/install_snapshot.py",
         "    if request.last_log_index > state.commit_index:\n",
         "    if request.last_log_index > 0:\n",
         "Figure 13, step 6: what we hold already must not be replaced by an older state",
     ),
     Mutant(
         "suffix-that-agrees-with-a-snapshot-dropped",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "        if log.term_at(meta.index) == meta.term:\n",
         "        if log.term_at(meta.index) is None and meta.index < 0:\n",
         "Figure 13, step 6: retain log entries following it (hashicorp/raft drops what it has acknowledged)",
     ),
     Mutant(
         "suffix-that-contradicts-a-snapshot-kept",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "        if log.term_at(meta.index) == meta.term:\n",
         "        if log.term_at(meta.index) is not None:\n",
         "Figure 13, step 7: discard the entire log unless the last included entry is there",
     ),
     Mutant(
         "installed-snapshot-not-restored",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "                self._fsm.restore(source)\n            self._stands_at(meta)\n",
         "                source.read()\n            self._stands_at(meta)\n",
         "Figure 13, step 8: reset the state machine using the snapshot's contents",
     ),
     Mutant(
         "state-restored-and-entries-applied-again",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "        if restored is not None:\n            self._stands_at(restored)\n",
         "        if restored is not None:\n            self._stands_at(restored)\n"
         "            if log.first_index:\n"
@@ -88,14 +88,14 @@ MUTANTS = [
     ),
     Mutant(
         "peer-counted-beyond-its-snapshot",
-        "core/threads/replicator.py",
+        "core/replication/replicator.py",
         "        self._to_main(PeerMatched(session, meta.index))\n",
         "        self._to_main(PeerMatched(session, self._entries.last.index))\n",
         "Figure 13: a snapshot proves what it covers",
     ),
     Mutant(
         "snapshot-without-its-configuration",
-        "core/shared/state.py",
+        "core/state/node_state.py",
         "            log.reset(position, meta.lineage)\n"
         "            self.configurations = Configurations.of_snapshot(meta.configuration, meta.configuration_index)\n",
         "            log.reset(position, meta.lineage)\n",
@@ -117,7 +117,7 @@ MUTANTS = [
     ),
     Mutant(
         "old-log-kept-behind-an-installed-snapshot",
-        "core/installing.py",
+        "core/install_snapshot.py",
         "    grow_up(node)\n    node.compact()\n",
         "    grow_up(node)\n",
         "1: only one of two ways to a new snapshot drops what it covers",
@@ -139,14 +139,14 @@ MUTANTS = [
     ),
     Mutant(
         "start-believes-a-log-that-ends-before-its-snapshot",
-        "core/shared/node_log.py",
+        "core/state/node_log.py",
         "        is_short = self.last.index < snapshot.index\n",
         "        is_short = False\n",
         "8: a crash after a received snapshot was durable and before the old log went",
     ),
     Mutant(
         "start-keeps-a-log-that-contradicts-its-snapshot",
-        "core/shared/node_log.py",
+        "core/state/node_log.py",
         "self.stored(snapshot.index).term != snapshot.term\n        ):\n",
         "self.stored(snapshot.index).term == 0\n        ):\n",
         "8: the same, where the old log is longer than the snapshot and went another way",
@@ -168,21 +168,21 @@ MUTANTS = [
     ),
     Mutant(
         "command-overtaken-by-a-restore-told-of-a-shutdown",
-        "core/threads/fsm_runner.py",
+        "core/apply/fsm_runner.py",
         "        if batch.logs[-1].index <= self._restored_at:\n            self._finish_replaced(batch)\n",
         "        if batch.logs[-1].index <= self._restored_at:\n            self._dispose(batch)\n",
         "5: a command that commits during a restore hears 'shut down' from a server that goes on",
     ),
     Mutant(
         "snapshot-of-the-last-applied-entry-not-sent",
-        "core/threads/snapshotter.py",
+        "core/snapshot/snapshotter.py",
         "                if meta.index > self._node.fsm.applied_index:\n",
         "                if meta.index >= self._node.fsm.applied_index:\n",
         "6: a leader that has applied nothing since its snapshot never sends it to a peer that needs it",
     ),
     Mutant(
         "snapshot-asked-for-during-a-capture-waits-for-the-next-look",
-        "core/threads/snapshotter.py",
+        "core/snapshot/snapshotter.py",
         "        while (self._restores or self._asked) and not self._stopping:\n",
         "        if (self._restores or self._asked) and not self._stopping:\n",
         "5: snapshot() or restore() that is called while another snapshot is captured is answered "
@@ -190,7 +190,7 @@ MUTANTS = [
     ),
     Mutant(
         "wanted-snapshot-taken-only-if-something-is-new",
-        "core/threads/snapshotter.py",
+        "core/snapshot/snapshotter.py",
         "self._take_for_all(newer_than=0)  # the one that is there is of no use",
         "self._take_for_all(self._newest)",
         "6: an idle leader whose snapshot cannot be read takes no new one, so a server that returns "
@@ -198,14 +198,14 @@ MUTANTS = [
     ),
     Mutant(
         "snapshot-within-a-stale-log-not-installed",
-        "core/installing.py",
+        "core/install_snapshot.py",
         "    if request.last_log_index > state.commit_index:\n",
         "    if request.last_log_index > state.log.last.index:\n",
         "6: a former leader with a long uncommitted log declines the snapshot that it needs, again and again",
     ),
     Mutant(
         "snapshot-of-the-logs-own-term-taken-for-overtaken",
-        "core/restoring.py",
+        "core/snapshot/startup.py",
         "log_store.get_log(last).term <= meta.term:",
         "log_store.get_log(last).term < meta.term:",
         "8: a start leaves out the snapshot that was received just before a crash, and fails if no "

@@ -14,24 +14,24 @@ from .mutant import Edit, Mutant
 MUTANTS = [
     Mutant(
         "mark-cleared-after-the-queue-was-read",
-        "core/roles/appending.py",
+        "core/leader/append.py",
         "        node.proposals.channel.clear()  # before looking: a later poke is then not lost\n",
         "",
         "docs/design/threads: the consumer clears the mark before it reads",
         also=(
             Edit(
-                "core/roles/appending.py",
+                "core/leader/append.py",
                 "        if not proposals:\n",
                 "        node.proposals.channel.clear()\n        if not proposals:\n",
             ),
             Edit(
-                "core/roles/appending.py",
+                "core/leader/append.py",
                 "            return None  # the FSM pokes when it gets on\n",
                 "            node.proposals.channel.clear()\n"
                 "            return None  # the FSM pokes when it gets on\n",
             ),
             Edit(
-                "core/roles/appending.py",
+                "core/leader/append.py",
                 "        if len(node.proposals):\n"
                 "            node.proposals.channel.poke()  # RPCs that came meanwhile go first\n",
                 "        if len(proposals) == config.max_append_entries and len(node.proposals):\n"
@@ -48,7 +48,7 @@ MUTANTS = [
     ),
     Mutant(
         "mark-set-after-the-poke-was-put",
-        "core/runtime/threads.py",
+        "runtime/threads.py",
         "        self.is_marked = True\n        try:\n            self._inbox.put(self._event)\n",
         "        try:\n            self._inbox.put(self._event)\n            self.is_marked = True\n",
         "runtime.py: a mark that is set after its poke was taken stays for ever",
@@ -56,13 +56,13 @@ MUTANTS = [
     ),
     Mutant(
         "callers-who-come-told-by-a-poke",
-        "core/roles/callers_wait.py",
+        "core/leader/append.py",
         "        if not node.runtime.after_callers(node.proposals.channel.insist):\n",
         "        if not node.runtime.after_callers(node.proposals.channel.poke):\n",
         "docs/design/threads: the queue's mark is set while the leader waits for callers",
         also=(
             Edit(
-                "core/roles/callers_wait.py",
+                "core/leader/append.py",
                 "        self.ends_at = node.runtime.now() + LONGEST_WAIT_FOR_CALLERS\n",
                 "        self.ends_at = 1e9\n",
             ),
@@ -70,7 +70,7 @@ MUTANTS = [
     ),
     Mutant(
         "rest-of-the-queue-not-poked-for",
-        "core/roles/appending.py",
+        "core/leader/append.py",
         "        if len(node.proposals):\n"
         "            node.proposals.channel.poke()  # RPCs that came meanwhile go first\n"
         "            self.callers.left_some = True\n",
@@ -88,7 +88,7 @@ MUTANTS = [
     ),
     Mutant(
         "nobody-told-that-there-is-room",
-        "core/shared/proposals.py",
+        "core/state/proposals.py",
         "            waiting, self._waiting = self._waiting, []\n"
         "        for signal in waiting:\n"
         "            signal.set()\n"
@@ -109,7 +109,7 @@ MUTANTS = [
     ),
     Mutant(
         "waiters-without-the-second-look",
-        "core/runtime/waiting.py",
+        "runtime/waiters.py",
         "            if holds():  # it came true between the look and the append\n                return True\n",
         "",
         "waiting.py: it may come true between the look and the append",

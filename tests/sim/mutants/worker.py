@@ -20,9 +20,9 @@ from pathlib import Path
 import pyraft
 from pyraft.errors import RaftError
 from pyraft.testing import SimCluster
-from pyraft.testing.judges.invariants import Violation
+from pyraft.testing.checkers.invariants import Violation
 from pyraft.testing.scenario import draw_scenario, run_scenario
-from pyraft.testing.world.tasks import SimulationError
+from pyraft.testing.sim.tasks import SimulationError
 
 _JUDGED = (Violation, SimulationError, TimeoutError, RaftError)
 """What counts as found: the judge, the simulation itself, or an end that does not come."""

@@ -12,9 +12,9 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from ..basic import Fault
+from ..base import Fault
+from .scripts import tell_one
 from .stage import Stage
-from .stories import tell_one
 
 if TYPE_CHECKING:
     from ...cluster import SimCluster

@@ -17,16 +17,15 @@ from ....messages import (
     RequestVoteRequest,
     TimeoutNowRequest,
 )
-from ...judges.aftermath import Aftermath
-from ...judges.future_watch import leads_in
-from ...judges.question_watch import Kind
+from ...checkers.futures import Kind, leads_in
+from ...harness.calls import Question
+from ...liveness.episode import Aftermath
 from ...sim_kv import KvFsm, encode_command
-from ...world.asking import Question
-from ..networks import links_between
+from ..network import links_between
 
 if TYPE_CHECKING:
     from ...cluster import SimCluster, SimServer
-    from ...world.tasks import SimTask
+    from ...sim.tasks import SimTask
 
 SOON = 0.05
 """Virtual seconds in which a leader that is well does what it is asked for."""

@@ -1,0 +1,159 @@
+"""A client's way to a server in the same process: its application, without a socket."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from ...errors import NotDeliveredError, TransportError
+from .transport import Place, Question, Refused, Reply, TooLateError, Wire
+
+App = Callable[[dict[str, Any], Callable[[], Any], Callable[[Any], Any]], Awaitable[None]]
+
+
+class AppWire(Wire):
+    """Runs an ASGI application, one question at a time, on the thread that asks."""
+
+    def __init__(self, new_app: Callable[[], App]) -> None:
+        """``new_app`` makes one for this connection alone: an application belongs to its loop."""
+        self._app = new_app()
+        self._loop = asyncio.new_event_loop()
+        self._task: asyncio.Task[Any] | None = None
+        self._is_closed = False
+        # Whoever takes out what is in it has the loop for himself.  No lock: the garbage collector may close us.
+        self._free = [True]
+
+    def ask(self, place: Place, question: Question, seconds: float) -> Reply:
+        with self._using_loop():
+            if not question.may_go():
+                raise TooLateError("it was too late to ask")
+            exchange = _Exchange(question)
+            self._run(lambda: self._app(exchange.scope, exchange.receive, exchange.send), seconds)
+            return exchange.reply()
+
+    def follow(self, place: Place, question: Question, silence: float) -> Iterator[bytes]:
+        with self._using_loop():
+            yield from self._follow(question, silence)
+
+    def _follow(self, question: Question, silence: float) -> Iterator[bytes]:
+        exchange = _Exchange(question)
+        running = self._loop.create_task(_finish(self._app, exchange))
+        try:
+            rest = b""
+            while (piece := self._run(exchange.pieces.get, silence)) is not None:
+                *lines, rest = (rest + piece).split(b"\n")
+                if exchange.status == 200:
+                    yield from (line + b"\n" for line in lines)
+            if exchange.status != 200:
+                raise Refused(exchange.reply())
+        finally:
+            running.cancel()
+            self._loop.run_until_complete(asyncio.wait([running]))
+
+    def interrupt(self) -> None:
+        task = self._task
+        if task is not None:
+            try:
+                self._loop.call_soon_threadsafe(task.cancel)
+            except RuntimeError:
+                pass  # it is closed
+
+    def close(self) -> None:
+        self._is_closed = True  # first: who has the loop looks at it afterwards
+        self.interrupt()
+        self._close_loop()
+
+    @contextmanager
+    def _using_loop(self) -> Iterator[None]:
+        try:
+            self._free.pop()
+        except IndexError:
+            raise NotDeliveredError("the client is closed") from None
+        try:
+            yield
+        finally:
+            self._free.append(True)
+            if self._is_closed:
+                self._close_loop()
+
+    def _close_loop(self) -> None:
+        """Give its files back at once, unless somebody has it, who does so then."""
+        with suppress(IndexError):
+            self._free.pop()
+            self._loop.close()
+
+    def __del__(self) -> None:
+        if not self._loop.is_running():
+            self._loop.close()
+
+    def _run(self, work: Callable[[], Awaitable[Any]], seconds: float) -> Any:
+        async def limited() -> Any:
+            self._task = asyncio.current_task()
+            if self._is_closed:
+                raise asyncio.CancelledError
+            async with asyncio.timeout(seconds):
+                return await work()
+
+        try:
+            return self._loop.run_until_complete(limited())
+        except (TimeoutError, asyncio.CancelledError) as error:
+            raise TransportError("the server in this process gave no answer in time") from error
+        finally:
+            self._task = None
+
+
+class _Exchange:
+    """A question and its answer as ASGI has them."""
+
+    def __init__(self, question: Question) -> None:
+        path, _, query = question.target.partition("?")
+        headers = {"host": "localhost", "content-length": str(len(question.body)), **question.headers}
+        self.scope = {
+            "type": "http",
+            "method": question.method,
+            "path": path,
+            "raw_path": path.encode(),
+            "query_string": query.encode(),
+            "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
+        }
+        self.status = 0
+        self.pieces: asyncio.Queue[bytes | None] = asyncio.Queue()
+        self._headers: dict[str, str] = {}
+        self._body: list[bytes] = []
+        self._question: Question | None = question
+
+    async def receive(self) -> dict[str, Any]:
+        """The body, and then nothing for as long as we listen."""
+        if self._question is None:
+            await asyncio.Event().wait()
+        assert self._question is not None
+        body, self._question = self._question.body, None
+        return {"type": "http.request", "body": body, "more_body": False}
+
+    async def send(self, message: dict[str, Any]) -> None:
+        """A part of the answer."""
+        if message["type"] == "http.response.start":
+            self.status = message["status"]
+            self._headers = {
+                name.decode().lower(): value.decode("latin-1") for name, value in message["headers"]
+            }
+            return
+        body = message.get("body", b"")
+        if self.status != 200 or "text/event-stream" not in self._headers.get("content-type", ""):
+            self._body.append(body)
+        self.pieces.put_nowait(body)
+        await asyncio.sleep(0)
+
+    def reply(self) -> Reply:
+        """The whole answer."""
+        return Reply(self.status, self._headers, b"".join(self._body))
+
+
+async def _finish(app: App, exchange: _Exchange) -> None:
+    """Let the application answer, and say that nothing more comes."""
+    try:
+        await app(exchange.scope, exchange.receive, exchange.send)
+    finally:
+        exchange.pieces.put_nowait(None)

@@ -1,0 +1,195 @@
+"""What a server's answer means for the client that asked.
+
+The retry policy of ``Client`` and the CLI: which rejections are final, which server is next, and when.
+
+Tokens, rights, certificates and versions change on one server after the other, so another one may let us in.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+from ...errors import (
+    CommandTooLargeError,
+    ConfigError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    RaftError,
+    SessionEndedError,
+    StateFullError,
+    UnsupportedProtocolError,
+)
+from ...store.codec import read_answer, unpack
+from .endpoints import Pace
+from .transport import Place, Reply
+
+if TYPE_CHECKING:
+    from ...runtime import Runtime
+    from .endpoints import Servers
+
+
+_NOT_DONE = (408, 429, 503)
+_WILL_NOT = (501, 507)
+"""All others from 500 on leave open what was done: servers say 500 and 504, and proxies have many of their own."""
+_HOPE_SECONDS = 5.0
+"""So long those that refuse do not count for one that cannot be reached: it may be starting again."""
+_FORGOTTEN_SECONDS = 10.0
+"""After so long without a refusal the next one is the first: all may have changed."""
+_LEAST_REFUSALS = 3
+"""Behind a balancer each connection may lead to another server."""
+
+
+def outcome_of(answer: bytes) -> tuple[Any, RaftError | None]:
+    """The value of a stored answer, or the error that it stands for."""
+    try:
+        return read_answer(answer), None
+    except RaftError as error:
+        return None, error.with_traceback(None)  # our frames would keep the future alive, and say nothing
+
+
+def fields_of(place: Place, reply: Reply, count: int) -> list[Any]:
+    """``[version, ...]`` with so many fields at least.
+
+    Raises:
+        OutcomeUnknownError: it is something else.
+    """
+    try:
+        fields = unpack(reply.body)
+    except ConfigError:
+        fields = None
+    if not isinstance(fields, list) or len(fields) < count or fields[0] != 1:
+        raise OutcomeUnknownError(f"{place} answered something that is not of pyraft's")
+    return fields
+
+
+class RetryPolicy:
+    """Backoff, server rotation and classification of rejections for one failover loop. Not thread-safe."""
+
+    def __init__(self, servers: Servers, runtime: Runtime, name: str, *, fail_fast: bool = False) -> None:
+        """Create a policy whose jitter comes from the random stream ``name``.
+
+        Args:
+            fail_fast: For short-lived callers. Try all servers in turn, and make a denial of access final once
+                each has denied it or was unreachable. By default a failed server is skipped for a while, and an
+                unreachable one gets a few seconds to come back.
+        """
+        self._servers = servers
+        self._runtime = runtime
+        self._now = runtime.now
+        self._fail_fast = fail_fast
+        self._pace = Pace(runtime.random(name))
+        self._place: Place | None = None
+        self._closed: set[Place] = set()
+        self._count = 0
+        self._since = -inf
+        self._latest_at = -inf
+        self._latest = ""
+
+    @property
+    def place(self) -> Place:
+        """The server for the current attempt."""
+        if self._place is None:
+            self._place = self._servers.first()
+        return self._place
+
+    def prefer_leader(self) -> None:
+        """Send the next request to the leader, if it is known."""
+        self._place = self._servers.leader or self._place
+
+    def record_success(self) -> None:
+        """Reset the backoff and forget earlier rejections."""
+        self._pace.reset()
+        self._latest = ""
+        self._begin()
+
+    def record_unreachable(self, place: Place) -> None:
+        """Record that ``place`` did not respond."""
+        if self._fail_fast:
+            self._closed.add(place)
+        else:
+            self._servers.avoid(place)
+
+    def rotate(self, longest_pause: float = inf) -> None:
+        """Move on to the next server, and wait for the backoff, but no more than ``longest_pause`` seconds."""
+        self._place = self._servers.after(self.place)
+        pause = min(self._pace.pause(), longest_pause)
+        if pause > 0:
+            self._runtime.signal().wait(pause)
+
+    def is_final(self, place: Place, reply: Reply, *, can_repeat: bool = True) -> bool:
+        """Record the rejection ``reply`` from ``place``, and return whether the caller must stop retrying.
+
+        Args:
+            can_repeat: False for a write without a session, which would be applied twice. The caller must have
+                checked that the rejection comes from a server rather than a proxy.
+        """
+        if not reply.is_closed_to_us:
+            self._begin()  # that one lets us in
+            return not (is_for_another(reply) if can_repeat else reply.status in _NOT_DONE)
+        if self._fail_fast:
+            self._closed.add(place)
+            return self._closed.issuperset(self._servers.all)
+        self._servers.avoid(place)
+        if self._now() - self._latest_at > _FORGOTTEN_SECONDS:
+            self._begin()
+        self._latest_at, self._latest = self._now(), str(error_of(place, reply))
+        self._closed.add(place)
+        self._count += 1
+        have_all = self._closed.issuperset(self._servers.all) and self._count >= _LEAST_REFUSALS
+        if not have_all and self._latest_at - self._since < _HOPE_SECONDS:
+            return False
+        self._begin()
+        return True
+
+    def explain(self, error: Exception) -> str:
+        """What was heard last; and who has refused us before, for that may be the reason."""
+        text = f"The last thing heard: {error}"
+        return text if self._latest in text else f"{text}. {self._latest}"
+
+    def _begin(self) -> None:
+        self._closed.clear()
+        self._count = 0
+        self._since = self._now()
+
+
+def is_for_another(reply: Reply) -> bool:
+    """Whether another server may answer otherwise, sooner or later."""
+    return reply.status in _NOT_DONE or (reply.status >= 500 and reply.status not in _WILL_NOT)
+
+
+def error_of(place: Place, reply: Reply, session: int = 0) -> RaftError:
+    """The error that fits an answer that is none of success."""
+    text = f"{place} says: {reason_of(reply)}"
+    match reply.status:
+        case 410:
+            return SessionEndedError(session)
+        case _ if session and reply.lacks_receipt:  # A proxy may have forwarded the commands first.
+            return OutcomeUnknownError(text)
+        case 413:
+            return CommandTooLargeError(text)
+        case 501:
+            return UnsupportedProtocolError(text)
+        case 507:
+            return StateFullError("sessions")
+        case status if status in _NOT_DONE and is_of_server(reply):
+            return NotAppliedError(text)
+        case _ if is_for_another(reply):
+            return OutcomeUnknownError(text)
+    return ConfigError(text)
+
+
+def is_of_server(reply: Reply) -> bool:
+    """Whether a server of pyraft's refuses.  Some proxies say 503, too, when a server dies before its answer."""
+    return reply.has_receipt or [*reply.details] == ["error"]  # proxies have more to say in theirs
+
+
+def reason_of(reply: Reply) -> str:
+    """Return the error text of a server, or the beginning of a proxy's error page."""
+    reason = reply.details.get("error") or reply.body[:200].decode(errors="replace").strip()
+    return str(reason or f"status {reply.status}")
+
+
+def not_yet(place: Place) -> str:
+    """What is known before the first answer."""
+    return f"{place} was asked, and has not answered yet"

@@ -1,0 +1,490 @@
+"""Questions to servers over HTTP, each of which ends at its deadline, however slowly bytes drip in.
+
+What connections need for TLS, with the certificates that are in force when they are made.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import selectors
+import socket
+import ssl
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from http.client import (
+    BadStatusLine,
+    HTTPConnection,
+    HTTPException,
+    HTTPResponse,
+    LineTooLong,
+    RemoteDisconnected,
+)
+from io import BufferedReader, RawIOBase
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
+
+from ...errors import NotDeliveredError, TransportError
+from ...transport.tls import Certificates, Tls, build_context
+
+if TYPE_CHECKING:
+    from ...runtime import Runtime
+
+_MOST_ANSWER_BYTES = 64 << 20
+_MOST_LINE_BYTES = 64 << 20
+_PIECE_BYTES = 512 * 1024
+CONNECT_SECONDS = 3.0
+_BEGIN_SECONDS = 4.0
+"""So long an answer that goes on may take to begin, at first: servers begin at once."""
+
+
+class Place(NamedTuple):
+    """Where a server listens for clients."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """A request; ``target`` is the address below the server's, with everything odd in it encoded."""
+
+    method: str
+    target: str
+    body: bytes = b""
+    headers: Mapping[str, str] = field(default_factory=dict)
+    may_go: Callable[[], bool] = lambda: True
+    """Asked before the first byte is sent: connecting may have taken long."""
+    wants_receipt: bool = False
+    """Add a nonce, which a server repeats in an error response to prove that the error is its own."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """What a server answered; the names of ``headers`` are in small letters."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+    has_receipt: bool = False
+    """The server itself sent this error in response to this request."""
+    lacks_receipt: bool = False
+    """This error has no receipt although the server issues them, so a proxy may have sent it."""
+
+    @property
+    def details(self) -> dict[str, Any]:
+        """The fields of a JSON object in the body; empty for any other body."""
+        try:
+            found = json.loads(self.body)
+        except (ValueError, RecursionError):
+            return {}
+        return found if isinstance(found, dict) else {}
+
+    @property
+    def is_closed_to_us(self) -> bool:
+        """Whether that server refuses us, or the name under which we know it, or does not know what we want."""
+        return self.status in (401, 403, 404, 405, 421)
+
+
+class Wire(ABC):
+    """Carries one question at a time.  For one thread, but for ``close``."""
+
+    @abstractmethod
+    def ask(self, place: Place, question: Question, seconds: float) -> Reply:
+        """The answer of the server at ``place``, after ``seconds`` at the latest.
+
+        Raises:
+            NotDeliveredError: it has not heard the question.
+            TransportError: nobody knows whether it has.
+        """
+
+    @abstractmethod
+    def follow(self, place: Place, question: Question, silence: float) -> Iterator[bytes]:
+        """The lines of an answer that goes on; ``silence`` is how many seconds may pass without one.
+
+        Raises:
+            Refused: it has another status than 200.
+            TransportError: it broke off.
+        """
+
+    @abstractmethod
+    def interrupt(self) -> None:
+        """End the question that is under way, if there is one.  Any thread."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """End what is under way, and refuse what comes.  Any thread."""
+
+
+class TooLateError(NotDeliveredError):
+    """By the time when a server could be asked, nobody waited for the answer any more."""
+
+
+class HandshakeRejectedError(NotDeliveredError):
+    """The server closed the connection after the TLS handshake, probably because of the client certificate."""
+
+
+class Refused(Exception):
+    """A server that was to tell what goes on answered something else."""
+
+    def __init__(self, reply: Reply) -> None:
+        super().__init__(reply.status)
+        self.reply = reply
+
+
+class HttpWire(Wire):
+    """Keeps the connection to the server that it asked last."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        token: str | None = None,
+        context: Callable[[], ssl.SSLContext] | None = None,
+        connect_seconds: float = CONNECT_SECONDS,
+    ) -> None:
+        """Nothing is sent yet.
+
+        Args:
+            context: what the next connection needs for TLS; None = no TLS.
+            connect_seconds: Timeout for opening a connection.
+        """
+        self._runtime = runtime
+        self._headers = {} if token is None else {"authorization": f"Bearer {token}"}
+        self._context = context
+        self._connect_seconds = connect_seconds
+        self._expects_receipts = False
+        self._place: Place | None = None
+        self._connection: HTTPConnection | None = None
+        self._socket: _Timed | None = None
+        self._begin_seconds = _BEGIN_SECONDS
+        self._is_closed = False
+        self._is_busy = False
+
+    def ask(self, place: Place, question: Question, seconds: float) -> Reply:
+        self._is_busy = True
+        try:
+            return self._ask(place, question, self._runtime.now() + seconds)
+        finally:
+            self._is_busy = False
+
+    def _ask(self, place: Place, question: Question, deadline: float) -> Reply:
+        nonce = new_nonce() if question.wants_receipt else ""
+        return self._receive(place, self._send(place, question, deadline, nonce), nonce)
+
+    def _receive(self, place: Place, response: HTTPResponse, nonce: str = "") -> Reply:
+        """Read the whole response, and check the receipt of an error if the request had a ``nonce``."""
+        try:
+            body = response.read(_MOST_ANSWER_BYTES + 1)
+            if len(body) > _MOST_ANSWER_BYTES:
+                raise OSError(f"its answer has more than {_MOST_ANSWER_BYTES} bytes")
+            if response.length:  # With a size limit, read() does not raise for a truncated body.
+                raise OSError(f"the connection closed {response.length} bytes before the end of the response")
+        except (OSError, HTTPException, ValueError) as error:
+            self._drop()
+            raise _no_answer(place, error) from error
+        reply = Reply(response.status, {name.lower(): value for name, value in response.getheaders()}, body)
+        if reply.status < 300:
+            self._expects_receipts = "pyraft-receipts" in reply.headers
+        elif nonce and reply.details.get("receipt") == f"{nonce} {reply.status}":
+            reply = replace(reply, has_receipt=True)
+        elif nonce and self._expects_receipts:
+            reply = replace(reply, lacks_receipt=True)
+        if reply.is_closed_to_us:
+            self._drop()  # behind a balancer the next connection may lead to another server
+        return reply
+
+    def follow(self, place: Place, question: Question, silence: float) -> Iterator[bytes]:
+        self._is_busy = True
+        try:
+            response = self._begin(place, question, silence)
+            if response.status != 200:
+                raise Refused(self._receive(place, response))
+            while True:
+                assert self._socket is not None
+                self._socket.deadline = self._runtime.now() + silence
+                line = response.readline(_MOST_LINE_BYTES + 1)
+                if not line or len(line) > _MOST_LINE_BYTES:
+                    return
+                yield line
+        except (OSError, HTTPException, ValueError) as error:
+            raise _no_answer(place, error) from error
+        finally:
+            self._drop()
+            self._is_busy = False
+
+    def _begin(self, place: Place, question: Question, silence: float) -> HTTPResponse:
+        """Ask for an answer that goes on; after one who used up his time the next has more, for the way may be slow."""
+        until = self._runtime.now() + min(self._begin_seconds, silence)
+        try:
+            return self._send(place, question, until)
+        finally:
+            is_slow = self._runtime.now() >= until
+            self._begin_seconds = min(2 * self._begin_seconds, silence) if is_slow else _BEGIN_SECONDS
+
+    @contextmanager
+    def download(self, place: Place, question: Question, silence: float) -> Iterator[HTTPResponse]:
+        """Yield a response of any size, to be read in pieces that arrive at most ``silence`` seconds apart.
+
+        Raises:
+            Refused: The status is not 200.
+            TransportError: No response arrived, or a chunked response was cut off.
+        """
+        try:
+            self._open_for_transfer(place, silence)
+            response = self._request(place, question)
+            if response.status != 200:
+                raise Refused(self._receive(place, response))
+            with response:
+                yield response
+        except HTTPException as error:
+            raise TransportError(f"{place} broke off in the middle: {text_of(error)}") from error
+        finally:
+            self._drop()
+
+    def upload(self, place: Place, target: str, body: BinaryIO, size: int, silence: float) -> Reply:
+        """PUT ``size`` bytes of ``body``, allowing ``silence`` seconds for each piece and for the response.
+
+        Raises:
+            NotDeliveredError: The body was not sent completely, and no response arrived.
+            Refused: The request was rejected before the body was sent completely.
+            TransportError: The outcome is unknown.
+        """
+        connection = self._open_for_transfer(place, silence)
+        connection.blocksize = _PIECE_BYTES
+        is_sent, nonce = False, new_nonce()
+        headers = {**self._headers, "content-length": str(size)}
+        try:
+            with suppress(ConnectionError):  # The server may have responded early and closed the connection.
+                connection.request("PUT", _with_nonce(target, nonce), body, headers)
+                is_sent = True
+            response = connection.getresponse()
+            reply = self._receive(place, response, nonce)
+        except (OSError, HTTPException, ValueError) as error:
+            kind = TransportError if is_sent else NotDeliveredError
+            raise kind(str(_no_answer(place, error))) from error
+        finally:
+            self._drop()
+        if not is_sent and reply.status >= 300:
+            raise Refused(reply)
+        return reply
+
+    def _open_for_transfer(self, place: Place, silence: float) -> HTTPConnection:
+        """Open a new connection that limits each pause rather than the total time."""
+        self._open(place, self._runtime.now() + 2 * CONNECT_SECONDS)
+        assert self._connection is not None and self._socket is not None
+        self._socket.silence = silence
+        return self._connection
+
+    def interrupt(self) -> None:
+        connected = self._socket
+        if self._is_busy and connected is not None:
+            connected.interrupt()
+
+    def close(self) -> None:
+        self._is_closed = True  # first: who connects now looks at it afterwards
+        self.interrupt()
+        if not self._is_busy:
+            self._drop()
+
+    def _send(self, place: Place, question: Question, deadline: float, nonce: str = "") -> HTTPResponse:
+        if place != self._place or not self._is_connected():
+            self._open(place, deadline)
+        assert self._socket is not None
+        self._socket.deadline = deadline
+        if not question.may_go():
+            raise TooLateError("it was too late to send it")
+        return self._request(place, question, nonce)
+
+    def _open(self, place: Place, deadline: float) -> None:
+        self._connect(place, deadline)
+        if self._context is not None and not self._is_let_in(place, deadline):
+            self._connect(place, deadline)
+
+    def _request(self, place: Place, question: Question, nonce: str = "") -> HTTPResponse:
+        assert self._connection is not None
+        target, headers = _with_nonce(question.target, nonce), {**self._headers, **question.headers}
+        try:
+            self._connection.request(question.method, target, question.body or None, headers)
+            return self._connection.getresponse()
+        except (OSError, HTTPException, ValueError) as error:
+            self._drop()
+            raise _no_answer(place, error) from error
+
+    def _is_connected(self) -> bool:
+        if self._connection is None or self._connection.sock is None or self._socket is None:
+            return False
+        return not self._socket.is_stale()
+
+    def _connect(self, place: Place, deadline: float) -> None:
+        self._drop()
+        seconds = min(deadline - self._runtime.now(), self._connect_seconds)
+        try:
+            plain = socket.create_connection(place, timeout=max(seconds, 0.001))
+            try:
+                plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                if self._context is not None:
+                    plain = self._context().wrap_socket(plain, server_hostname=place.host)
+            except BaseException:
+                plain.close()
+                raise
+        except (OSError, ValueError) as error:  # ValueError: no host can have that name
+            raise NotDeliveredError(f"{place} cannot be reached: {text_of(error)}") from error
+        self._socket = _Timed(plain, self._runtime.now)
+        connection: Any = HTTPConnection(*place)
+        connection.sock = self._socket
+        self._connection, self._place = connection, place
+        if self._is_closed:
+            self._drop()
+            raise NotDeliveredError("the client is closed")
+
+    def _is_let_in(self, place: Place, deadline: float) -> bool:
+        """Whether the connection can be used further, now that the server has taken our certificate.
+
+        In TLS 1.3 it looks at that after the handshake has succeeded for us.  Who sent a command at once would not
+        know whether it was heard.
+
+        Raises:
+            NotDeliveredError: it has not.
+        """
+        assert self._connection is not None and self._socket is not None
+        self._socket.deadline = deadline
+        try:
+            self._connection.request("GET", "/v1/health", headers=self._headers)
+            self._connection.getresponse().read(_MOST_ANSWER_BYTES)
+        except (OSError, HTTPException, ValueError) as error:
+            self._drop()
+            raise HandshakeRejectedError(
+                f"{place} hangs up before it hears anything: does it want another certificate? ({text_of(error)})"
+            ) from error
+        return self._is_connected()
+
+    def _drop(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        if self._socket is not None:
+            self._socket.close()
+        self._connection = self._socket = None
+
+
+class _Timed:
+    """What ``http.client`` needs of a socket; every use of it ends at ``deadline``."""
+
+    def __init__(self, plain: socket.socket, now: Callable[[], float]) -> None:
+        self.deadline = now()
+        self.silence: float | None = None  # If set, each call may take this long, whatever the deadline.
+        self._plain = plain
+        self._now = now
+
+    def arm(self) -> None:
+        """Let the next call end in time."""
+        left = self.silence or self.deadline - self._now()
+        if left <= 0:
+            raise TimeoutError("no answer came in time")
+        self._plain.settimeout(left)
+
+    def sendall(self, data: bytes) -> None:
+        self.arm()
+        self._plain.sendall(data)
+
+    def makefile(self, mode: str) -> BufferedReader:
+        return BufferedReader(_Reader(self, self._plain.makefile("rb", buffering=0)), 1 << 16)
+
+    def is_stale(self) -> bool:
+        """Whether the server has closed the connection: nothing else makes it readable between two questions."""
+        try:
+            with selectors.DefaultSelector() as selector:
+                selector.register(self._plain, selectors.EVENT_READ)
+                return bool(selector.select(0))
+        except (OSError, ValueError):
+            return True
+
+    def interrupt(self) -> None:
+        """Wake whoever waits for it."""
+        try:
+            self._plain.shutdown(socket.SHUT_RDWR)
+        except OSError:
+            pass  # it is closed
+
+    def close(self) -> None:
+        self._plain.close()
+
+
+class _Reader(RawIOBase):
+    def __init__(self, timed: _Timed, raw: Any) -> None:
+        self._timed = timed
+        self._raw = raw
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int | None:
+        self._timed.arm()
+        count: int | None = self._raw.readinto(buffer)
+        return count
+
+    def close(self) -> None:
+        self._raw.close()
+        super().close()
+
+
+def new_nonce() -> str:
+    """Return a value that no earlier response can contain."""
+    return os.urandom(8).hex()
+
+
+def _with_nonce(target: str, nonce: str) -> str:
+    # The nonce travels in the query and returns in the body, because proxies drop headers they do not know.
+    return f"{target}{'&' if '?' in target else '?'}receipt={nonce}" if nonce else target
+
+
+def parse_events(lines: Iterable[bytes]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the id (empty if there is none) and the data of each server-sent event."""
+    id = ""
+    for line in lines:
+        if not line.endswith(b"\n"):  # The stream was cut off.
+            return
+        name, _, value = line.decode().rstrip("\r\n").partition(": ")
+        if name == "id":
+            id = value
+        elif name == "data":
+            yield id, json.loads(value)
+            id = ""
+
+
+def _no_answer(place: Place, error: Exception) -> TransportError:
+    return TransportError(f"{place} gave no answer: {text_of(error)}")
+
+
+def text_of(error: Exception) -> str:
+    """What went wrong on the way to a server; and what is wrong with the address, if that is the reason."""
+    if isinstance(error, BadStatusLine | LineTooLong) and not isinstance(error, RemoteDisconnected):
+        return "it does not speak HTTP. Is that the port for members? Clients have one of their own"
+    if getattr(error, "reason", None) in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
+        return "it speaks no TLS, and we were told to"
+    return str(error) or type(error).__name__
+
+
+class Contexts:
+    """Called for each new connection.  Any thread."""
+
+    def __init__(self, tls: Tls, runtime: Runtime) -> None:
+        """Take the first ones.
+
+        Raises:
+            ConfigError: they cannot be used.
+        """
+        self._certificates = Certificates(runtime, tls, for_client=True)
+        self._latest = tls, build_context(tls, "connect")
+
+    def __call__(self) -> ssl.SSLContext:
+        """Of the newest files that can be used."""
+        current = self._certificates.current()
+        tls, context = self._latest
+        if current is not tls:
+            context = build_context(current, "connect")
+            self._latest = current, context
+        return context

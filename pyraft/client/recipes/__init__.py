@@ -1,0 +1,1 @@
+"""Locks, queues, watches and mappings, built on the client's session."""

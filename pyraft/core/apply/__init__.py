@@ -1,0 +1,1 @@
+"""The FSM thread, which applies committed entries and restores snapshots."""

@@ -1,0 +1,1 @@
+"""The leader role: appending, committing, reads, membership changes and leadership transfer."""

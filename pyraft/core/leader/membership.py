@@ -1,0 +1,301 @@
+"""The leader's changes of membership: one at a time, each after the one before is committed.
+
+Main thread only.  A server that is to vote is first brought up to date, in rounds, so that
+the cluster never has to wait for it to commit anything (dissertation §4.2.1).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from typing import Any, NamedTuple, Protocol
+
+from ...configuration import Configuration, Server, Suffrage
+from ...errors import ConfigError, EnqueueTimeoutError, ForeignLogError, RaftError
+from ...futures import RaftFuture
+from ...transport.base import check_newcomers
+from ..context import NodeContext
+from ..rules.membership import Change, MembershipChange, needs_quorum_probe, next_configuration
+from ..state.events import AddressLookedAt, MembershipRequested
+from ..state.foreign_logs import ADVICE, describe_foreign
+from ..state.leadership import Session
+from .peers import Peers, look_before_moving
+from .quorum_probe import QuorumProbe
+
+_UNREACHABLE_AFTER = 10
+"""Election timeouts without a word after which a server that is to vote is given up."""
+
+
+class ChangingLeader(Protocol):
+    """What a change needs of the leader."""
+
+    def can_change(self) -> bool:
+        """Whether the configuration in force is committed, and an entry of this term (§4.1)."""
+
+    def append_configuration(self, configuration: Configuration, future: RaftFuture[Any]) -> None: ...
+
+
+class _CatchingUp(NamedTuple):
+    request: MembershipRequested
+    round: int  # 0: it may lag, but what it answers is awaited
+    target: int  # our last index when the round began
+    began: float
+
+
+class MembershipChanges:
+    """Those that wait, and the one that is being prepared."""
+
+    def __init__(self, node: NodeContext, peers: Peers, leader: ChangingLeader) -> None:
+        self._node = node
+        self._peers = peers
+        self._leader = leader
+        self._waiting: deque[MembershipRequested] = deque()
+        self._catching_up: _CatchingUp | None = None
+        self._looking: MembershipRequested | None = None  # somebody asks who is at its address
+        self._looked: MembershipRequested | None = None
+        self._probe: QuorumProbe | None = None
+        self._is_going_on = False
+
+    def add(self, request: MembershipRequested) -> None:
+        """Let ``request`` wait for its turn, which may be now."""
+        self._waiting.append(request)
+        self.go_on()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether anybody waits."""
+        return bool(self._waiting)
+
+    @property
+    def _is_preparing_any(self) -> bool:
+        return self._catching_up is not None or self._looking is not None or self._probe is not None
+
+    def is_preparing(self, server_id: str) -> bool:
+        """Whether that server is being brought up to date."""
+        return self._catching_up is not None and self._catching_up.request.change.id == server_id
+
+    def go_on(self) -> None:
+        """Do what has become possible."""
+        if self._is_going_on:
+            return  # a commit made by this very loop, which looks again anyway
+        self._is_going_on = True
+        try:
+            if self._catching_up is not None:
+                self._look_at_round(self._catching_up)
+            if self._probe is not None:
+                self._poll(self._probe)
+            while self._waiting and not self._is_preparing_any and self._leader.can_change():
+                self._begin(self._waiting.popleft())
+        finally:
+            self._is_going_on = False
+
+    def peer_responded(self) -> None:
+        """Continue a change that is waiting for responses from the remaining voters."""
+        if self._probe is not None:
+            self.go_on()
+
+    def wake_at(self) -> float:
+        """When to call ``expire`` at the latest."""
+        requests = [*self._waiting]
+        soonest = inf if self._probe is None else self._probe.wake_at
+        if self._catching_up is not None:
+            requests.append(self._catching_up.request)
+            since = self._node.runtime.now() if self._catching_up.round else self._catching_up.began
+            soonest = since + self._node.config.election_timeout
+        return min([soonest, *(r.deadline for r in requests if r.deadline is not None)])
+
+    def expire(self) -> None:
+        """Give up what has waited for too long, and go on with the rest."""
+        now = self._node.runtime.now()
+        late = [r for r in self._waiting if r.deadline is not None and r.deadline <= now]
+        for request in late:
+            self._waiting.remove(request)
+            self._fail(request, f"{request.change} waited in vain for its turn behind another change")
+        if self._catching_up is not None:
+            self._expire_catching_up(self._catching_up, now)
+        self.go_on()  # a transfer may have been given up, too
+
+    def end(self, make_error: Callable[[], RaftError]) -> None:
+        """The leadership ends: none of these is in the log."""
+        requests = [*self._waiting]
+        if self._catching_up is not None:
+            requests.append(self._catching_up.request)
+        if self._looking is not None:
+            requests.append(self._looking)
+        if self._probe is not None:
+            requests.append(self._probe.request)
+        self._waiting.clear()
+        self._catching_up = self._looking = self._probe = None
+        self._node.notifier.fail([request.future for request in requests], make_error)
+
+    def looked(self, event: AddressLookedAt) -> None:
+        """It is known who is where a member is to be looked for."""
+        if event.request is not self._looking:
+            return
+        self._looking = None
+        if event.refusal is not None:
+            self._node.notifier.fail_one(event.request.future, event.refusal)
+        else:
+            self._looked = event.request
+            self._waiting.appendleft(event.request)
+        self.go_on()
+
+    # -- inside ------------------------------------------------------------------------------
+
+    def _expire_catching_up(self, current: _CatchingUp, now: float) -> None:
+        deadline = current.request.deadline
+        session = self._peers.session_of(current.request.change.id)
+        heard = session.contact if session is not None else -inf
+        if not current.round:
+            if deadline is not None and deadline <= now:
+                self._begin_change(current)
+        elif deadline is not None and deadline <= now:
+            why = self._node.problems.why_missing(current.request.change.id)
+            self._give_up(
+                current,
+                "it did not catch up in the time that the caller gave it" + (f": {why}" if why else ""),
+            )
+        elif now - max(heard, current.began) > _UNREACHABLE_AFTER * self._node.config.election_timeout:
+            why = self._node.problems.why_missing(current.request.change.id) or "it does not answer"
+            self._give_up(
+                current,
+                f"nothing could be sent to it: {why}. Is it running, and is that its address?",
+            )
+
+    def _begin(self, request: MembershipRequested) -> None:
+        self._node.in_hand = request  # it is in no list now; whatever goes wrong, it is answered
+        configurations = self._node.state.configurations
+        change = request.change
+        try:
+            after = next_configuration(configurations.latest, configurations.latest_index, change)
+            check_newcomers(self._node.transport.check_address, after, configurations.latest)
+        except ConfigError as error:
+            self._node.notifier.fail_one(request.future, error)
+            return
+        if request is not self._looked and self._look(request, configurations.latest.find(change.id)):
+            return
+        if change.kind is Change.ADD_VOTER and self._must_catch_up(change.id):
+            self._peers.begin_catching_up(Server(change.id, change.address, Suffrage.NONVOTER))
+            self._node.log.info("bringing a new voter up to date peer=%s", change.id)
+            self._begin_round(request, 1)
+        elif change.kind in (Change.ADD_VOTER, Change.ADD_NONVOTER) and self._is_stranger(change):
+            self._peers.begin_catching_up(Server(change.id, change.address, Suffrage.NONVOTER))
+            self._begin_round(request, 0)
+        elif needs_quorum_probe(configurations.latest, after, change):
+            self._probe = QuorumProbe(self._node, self._peers, request, after)
+            self._poll(self._probe)
+        else:
+            self._append(request)
+
+    def _poll(self, probe: QuorumProbe) -> None:
+        outcome = probe.poll()
+        if outcome is False:
+            return
+        self._node.in_hand = probe.request  # as in _begin
+        self._probe = None
+        self._peers.stop_probe()
+        if outcome is not True:
+            self._node.notifier.fail_one(probe.request.future, outcome)
+        elif self._leader.can_change():
+            self._append(probe.request)
+        else:  # a leadership transfer or a restore has started: probe again when it is over
+            self._waiting.appendleft(probe.request)
+
+    def _is_stranger(self, change: MembershipChange) -> bool:
+        """Whether nobody has looked yet at the log that the server brings."""
+        return self._node.state.configuration.find(change.id) is None
+
+    def _look(self, request: MembershipRequested, member: Server | None) -> bool:
+        """Whether a member gets another address, so that it is asked first who is there."""
+        node, change = self._node, request.change
+        if member is None or not change.address or change.address == member.address:
+            return False
+
+        def look() -> None:
+            node.inbox.put(AddressLookedAt(request, look_before_moving(node, member, change.address)))
+
+        self._looking = request
+        node.spawn(f"look-{change.id}", look)
+        return True
+
+    def _must_catch_up(self, server_id: str) -> bool:
+        node = self._node
+        return node.config.catch_up_rounds > 0 and not node.state.configuration.is_voter(server_id)
+
+    def _begin_round(self, request: MembershipRequested, number: int) -> None:
+        node = self._node
+        self._catching_up = _CatchingUp(request, number, node.state.log.last.index, node.runtime.now())
+        self._look_at_round(self._catching_up)
+
+    def _look_at_round(self, current: _CatchingUp) -> None:
+        """Source: dissertation §4.2.1: a round shorter than an election timeout is good enough."""
+        node = self._node
+        session = self._peers.session_of(current.request.change.id)
+        if session is None or not self._leader.can_change():
+            return
+        if session.is_foreign:
+            self._refuse_foreign(current, session)
+            return
+        if not current.round:
+            if session.match_index or node.runtime.now() - current.began >= node.config.election_timeout:
+                self._begin_change(current)
+            return
+        if session.match_index < current.target:
+            return
+        if node.runtime.now() - current.began < node.config.election_timeout:
+            self._begin_change(current)
+        elif current.round >= node.config.catch_up_rounds:
+            self._give_up(current, f"after {current.round} rounds it is still too far behind")
+        else:
+            self._begin_round(current.request, current.round + 1)
+
+    def _begin_change(self, current: _CatchingUp) -> None:
+        self._catching_up = None
+        change = current.request.change
+        stranger = (
+            None if current.round else self._node.problems.stranger_at(Server(change.id, change.address))
+        )
+        if stranger is not None:
+            self._fail(current.request, f"{change} is refused: {stranger}. Nothing has changed")
+            self._let_go()
+            return
+        self._append(current.request)
+
+    def _append(self, request: MembershipRequested) -> None:
+        configurations = self._node.state.configurations
+        try:
+            after = next_configuration(configurations.latest, configurations.latest_index, request.change)
+        except ConfigError as error:
+            self._node.notifier.fail_one(request.future, error)
+            return
+        self._node.in_hand = request  # as in _begin
+        self._leader.append_configuration(after, request.future)
+
+    def _give_up(self, current: _CatchingUp, why: str) -> None:
+        session = self._peers.session_of(current.request.change.id)
+        self._catching_up = None
+        holds = session.match_index if session is not None else 0
+        self._fail(
+            current.request,
+            f"{current.request.change} is refused, because a voter that lags makes the cluster wait: {why} (it holds "
+            f"entries up to {holds} of {self._node.state.log.last.index}). Nothing has changed",
+        )
+        self._let_go()
+
+    def _refuse_foreign(self, current: _CatchingUp, session: Session) -> None:
+        self._catching_up = None
+        why = describe_foreign(session.peer, self._node.id)
+        error = ForeignLogError(
+            f"{current.request.change} is refused: {why}, and the members are as before. {ADVICE}"
+        )
+        self._node.notifier.fail_one(current.request.future, error)
+        self._let_go()
+
+    def _let_go(self) -> None:
+        self._peers.end_strangers(self.is_preparing)
+        self._peers.follow_configuration()  # a member may have been looked for elsewhere
+
+    def _fail(self, request: MembershipRequested, text: str) -> None:
+        self._node.log.warning("%s", text)
+        self._node.notifier.fail([request.future], lambda: EnqueueTimeoutError(text))

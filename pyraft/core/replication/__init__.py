@@ -1,0 +1,1 @@
+"""The leader's per-peer threads: log replication, heartbeats and snapshot transfer."""

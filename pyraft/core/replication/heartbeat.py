@@ -1,0 +1,191 @@
+"""Heartbeats to one peer: proof of leadership that queues behind neither disk nor entries.
+
+Runs on the ``pyraft-<id>-beat-<peer>`` thread, on a connection apart from the entries'.
+A leader whose own disk has stalled sends none, so that the others elect a new one.
+
+Source: Raft paper §5.2; Figure 2, Rules for Servers, Leaders.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from ..._addresses import is_number_for_name
+from ...config import Config
+from ...errors import RaftError
+from ...messages import (
+    ASKS_FOR_LEASE,
+    GIVES_LEASE_BACK,
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    RpcHeader,
+)
+from ...observers import FailedHeartbeatObservation, Observation, ResumedHeartbeatObservation
+from ...runtime.threads import Inbox, NotifyChannel, Runtime
+from ...transport.base import Transport, ask_peer
+from ..rules.read_lease import lease_seconds
+from ..rules.timing import back_off, heartbeat_interval
+from ..state.events import ForeignLogFound, HigherTermSeen, PeerHeard
+from ..state.leadership import Session
+
+_log = logging.getLogger(__name__)
+
+
+_MANY_REFUSALS = 10
+"""A voter refuses a promise now and then, while it votes; so often in a row it makes none."""
+
+
+class _Stop:
+    pass
+
+
+class _BeatNow:
+    """A poke: somebody waits for an answer to a request that is sent from now on."""
+
+
+class Heartbeat:
+    """Tells one peer, again and again, that this server leads."""
+
+    def __init__(
+        self,
+        *,
+        runtime: Runtime,
+        header: RpcHeader,
+        transport: Transport,
+        session: Session,
+        to_main: Callable[[Any], None],
+        on_reachable: Callable[[], None],
+        observe: Callable[[Observation], None],
+        note: Callable[[RaftError | None], None] = lambda error: None,
+        lineage: bytes = b"",
+        calls_itself: Callable[[str], None] = lambda address: None,
+        note_promises: Callable[[bool], None] = lambda has_some: None,
+    ) -> None:
+        """Prepare.
+
+        Args:
+            on_reachable: called when the peer is back: after failures, or without what it had or knew.
+            note: called with what came of each heartbeat; None: an answer.
+            lineage: checksums of the leader's log, by which the peer knows that it is its own.
+            calls_itself: called when the peer says another address of its own than before; at first it is ours for it.
+            note_promises: called with False where the peer answers and promises nothing, with True when it does again.
+        """
+        self._runtime = runtime
+        self._request = AppendEntriesRequest(header, session.leadership.term, lineage=lineage)
+        self._transport = transport
+        self._session = session
+        self._to_main = to_main
+        self._on_reachable = on_reachable
+        self._observe = observe
+        self._note = note
+        self._calls_itself = calls_itself
+        self._note_promises = note_promises
+        self._refusals = 0  # in a row, to promise something
+        self._peer_address = session.peer.address
+        self._rng = runtime.random(f"heartbeat:{header.id}:{session.peer.id}")
+        self._inbox: Inbox = runtime.inbox(f"{header.id}-beat-{session.peer.id}")
+        self._question = NotifyChannel(self._inbox, _BeatNow())
+        self._failures = 0
+
+    @property
+    def _config(self) -> Config:
+        return self._session.leadership.config
+
+    def beat_now(self) -> None:
+        """Send one without waiting for the next interval.  Any thread."""
+        self._question.poke()
+
+    def stop(self) -> None:
+        """Let the thread end.  Any thread; the session must have been ended before."""
+        self._inbox.put(_Stop())
+
+    def run(self) -> None:
+        """The thread's life: until the session ends."""
+        try:
+            self._beat_on()
+        finally:
+            self._end_refusals()
+
+    def _beat_on(self) -> None:
+        while self._session.alive:
+            self._question.clear()  # before the beat, which answers what was asked until now
+            if self._session.may_send(self._runtime.now(), self._config.election_timeout):
+                self._beat()
+            if isinstance(self._inbox.take(self._runtime.now() + self._pause()), _Stop):
+                return
+
+    def _beat(self) -> None:
+        session = self._session
+        # Before the question: honest answers are no less.
+        holds, knows = session.holds, session.knows_committed
+        request, asked_at = self._with_lease()
+        sent_at = self._runtime.now()
+        try:
+            response = ask_peer(self._transport, session.peer, request, self._config.heartbeat_timeout)
+        except RaftError as error:
+            self._note(error)
+            self._failures += 1
+            if not session.is_leaving:
+                silence = self._runtime.now() - session.contact
+                self._observe(FailedHeartbeatObservation(session.peer.id, silence))
+            return
+        if not isinstance(response, AppendEntriesResponse):
+            return
+        self._note(None)
+        if response.header.addr not in ("", self._peer_address) and session.alive:
+            self._peer_address = own = response.header.addr
+            if not response.hint_index and is_number_for_name(own, session.peer.address):
+                own = session.peer.address  # a Go server, whose own transport cannot give a name
+            self._calls_itself(own)
+        if response.foreign:
+            self._to_main(ForeignLogFound(session))
+            return
+        has_started_anew = response.last_log < holds or 0 < response.hint_index <= knows
+        if self._failures or has_started_anew:
+            if self._failures:
+                self._observe(ResumedHeartbeatObservation(session.peer.id))
+            self._failures = 0
+            self._on_reachable()
+        if response.term > session.leadership.term:
+            self._to_main(HigherTermSeen(session, response.term))
+        elif response.term == session.leadership.term:
+            is_released = request.lease and self._note_promise(request, asked_at, response)
+            if session.heard(sent_at) or is_released:
+                self._to_main(PeerHeard(session))
+
+    def _with_lease(self) -> tuple[AppendEntriesRequest, float]:
+        """The request, with what there is to say about the lease, and when that was said."""
+        if not self._config.lease_reads:
+            return self._request, 0.0
+        lease = GIVES_LEASE_BACK if self._session.leadership.is_lease_over else ASKS_FOR_LEASE
+        return replace(self._request, lease=lease), self._runtime.through_sleep()
+
+    def _note_promise(
+        self, request: AppendEntriesRequest, asked_at: float, response: AppendEntriesResponse
+    ) -> bool:
+        """Count what the peer promised from when it was asked on; whether it has just heard that this is over."""
+        session = self._session
+        if request.lease == GIVES_LEASE_BACK:
+            was_released, session.is_released = session.is_released, True
+            return not was_released
+        if response.promised_ms:
+            seconds = lease_seconds(response.promised_ms / 1000, self._config.leader_lease_timeout)
+            session.promised_until = asked_at + seconds
+            self._end_refusals()
+        else:
+            self._refusals += 1
+            if self._refusals == _MANY_REFUSALS:
+                self._note_promises(False)
+        return False
+
+    def _end_refusals(self) -> None:
+        if self._refusals >= _MANY_REFUSALS:
+            self._note_promises(True)
+        self._refusals = 0
+
+    def _pause(self) -> float:
+        interval = heartbeat_interval(self._config.heartbeat_timeout, self._rng)
+        return max(interval, back_off(self._failures, self._config.heartbeat_timeout / 2))

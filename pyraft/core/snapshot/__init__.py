@@ -1,0 +1,1 @@
+"""Taking snapshots, writing backups, and restoring at startup or on request."""

@@ -1,1 +1,0 @@
-"""Every thread of a server but the main one, and the parts of each."""

@@ -1,0 +1,312 @@
+"""What a store keeps in LMDB: entries in the database ``logs``, values in ``stable``, as records.py lays them out.
+
+Each function works within a transaction that its caller has begun.
+
+What a store holds as one value: the part in the database, and the tail that the journal has alone.
+
+Pure: readers take the value once, and no write changes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from typing import NamedTuple
+
+from ...errors import CorruptStoreError, LogNotFoundError
+from ...log import Log
+from .environment import Environment, Transaction
+from .journal import JournalDamage
+from .records import (
+    Append,
+    Batch,
+    Block,
+    decode_append,
+    encode_block,
+    log_key,
+    pack_indexes,
+    read_block,
+    read_stable,
+    stable_record,
+    unpack_indexes,
+)
+
+# "p" keeps them apart from every key of the user's.
+_CONFIGURATIONS = b"pconfigurations"
+_COMMITTED = b"pcommitted"
+_JOURNAL = b"pjournal"  # its identity and epoch
+
+
+class Database:
+    """The two of one environment."""
+
+    def __init__(self, environment: Environment) -> None:
+        self._logs = environment.logs
+        self._stable = environment.stable
+
+    # -- reading -----------------------------------------------------------------------------
+
+    def is_empty(self, txn: Transaction) -> bool:
+        return not any(txn.stat(db)["entries"] for db in (self._logs, self._stable))
+
+    def scan(
+        self, content: Content, first: int, last: int, max_bytes: int, txn: Transaction
+    ) -> list[Log] | None:
+        """The entries; None if the log's end has changed since ``content`` was looked at."""
+        tail: Iterator[Block] = iter(())
+        if content.tail and last >= content.tail_from:
+            if self._read_epoch(txn) != content.epoch:
+                return None
+            tail = tail_blocks(content, first)
+        return read_entries(chain(self._blocks(txn, first), tail), first, last, max_bytes)
+
+    def read_journal(self, txn: Transaction) -> tuple[int, int] | None:
+        """Identity and epoch of the journal that belongs to what is here; None if there has never been one."""
+        record = txn.get(_JOURNAL, db=self._stable)
+        if record is None:
+            return None
+        identity, epoch = unpack_indexes(read_stable(_JOURNAL, record))
+        return identity, epoch
+
+    def _read_epoch(self, txn: Transaction) -> int:
+        record = txn.get(_JOURNAL, db=self._stable) or b""
+        return unpack_indexes(read_stable(_JOURNAL, record))[1]
+
+    def _blocks(self, txn: Transaction, first: int) -> Iterator[Block]:
+        """The blocks that end at or after ``first``, ascending."""
+        with txn.cursor(self._logs) as cursor:
+            found = cursor.set_range(log_key(first))
+            while found:
+                yield read_block(cursor.key(), cursor.value())
+                found = cursor.next()
+
+    def check_stable(self, txn: Transaction) -> None:
+        """Read every value once: a damaged page may hide one, and a vote that is not found counts as not given."""
+        count, before = 0, b""
+        with txn.cursor(self._stable) as cursor:
+            for key, record in cursor:
+                read_stable(key, record)
+                if key <= before:
+                    raise CorruptStoreError(
+                        f"the stable values {before[1:]!r} and {key[1:]!r} are out of order"
+                    )
+                count, before = count + 1, key
+        expected = txn.stat(self._stable)["entries"]
+        if count != expected:
+            raise CorruptStoreError(f"there are {count} stable values where {expected} were stored")
+
+    def read_content(self, txn: Transaction) -> Content:
+        """What the database holds.  The epoch is another's to find out."""
+        first, last = self._read_ends(txn)
+        return Content(
+            first, last, self._read_configurations(txn), self._read_committed(txn), (), last + 1, 0
+        )
+
+    def _read_ends(self, txn: Transaction) -> tuple[int, int]:
+        with txn.cursor(self._logs) as cursor:
+            if not cursor.first():
+                return 0, 0
+            oldest = read_block(cursor.key(), cursor.value())
+            cursor.last()
+            return oldest.first, int.from_bytes(cursor.key(), "big")
+
+    def _read_configurations(self, txn: Transaction) -> tuple[int, ...]:
+        record = txn.get(_CONFIGURATIONS, db=self._stable)
+        if record is None:
+            return ()
+        return unpack_indexes(read_stable(_CONFIGURATIONS, record))
+
+    def _read_committed(self, txn: Transaction) -> int:
+        record = txn.get(_COMMITTED, db=self._stable)
+        return 0 if record is None else int.from_bytes(read_stable(_COMMITTED, record), "big")
+
+    # -- writing -----------------------------------------------------------------------------
+
+    def put_journal(self, txn: Transaction, identity: int, epoch: int) -> None:
+        txn.put(_JOURNAL, stable_record(_JOURNAL, pack_indexes((identity, epoch))), db=self._stable)
+
+    def remember(self, txn: Transaction, before: Content, content: Content, journal: int) -> None:
+        """Store the values beside the log that have changed.  What the tail brought is not here yet."""
+        for key, value in _to_remember(before, content, journal):
+            txn.put(key, stable_record(key, value), db=self._stable)
+
+    def put(self, txn: Transaction, content: Content, batch: Batch, committed: int) -> Content:
+        """Store ``batch`` where no entries are, and the tail; return what the log holds then."""
+        first, last = batch.runs[0][0], batch.runs[-1][1]
+        append = first > content.last
+        if content.tail:
+            content = self.put_tail(txn, content)
+        self._put_blocks(txn, batch.items, append)
+        configurations = content.configurations
+        if batch.configurations:
+            configurations = tuple(sorted((*configurations, *batch.configurations)))
+        return content._replace(
+            first=min(content.first or first, first),
+            last=max(content.last, last),
+            configurations=configurations,
+            committed=max(content.committed, committed),
+        ).without_tail()
+
+    def put_tail(self, txn: Transaction, content: Content) -> Content:
+        self._put_blocks(txn, content.tail, append=True)
+        return content.without_tail()
+
+    def _put_blocks(self, txn: Transaction, items: Sequence[tuple[bytes, bytes]], append: bool) -> None:
+        with txn.cursor(self._logs) as cursor:
+            consumed, added = cursor.putmulti(items, overwrite=False, append=append)
+        if not consumed == added == len(items):
+            raise CorruptStoreError(f"LMDB took only {added} of {len(items)} blocks of log entries")
+
+    def cut(self, txn: Transaction, content: Content, runs: Sequence[tuple[int, int]]) -> Content:
+        """Drop the entries of all ``runs``; return what the log holds then.
+
+        Where the tail is cut, too, what is left of it goes into the database from memory.
+
+        Args:
+            runs: first and last index of each, both included; ascending.
+        """
+        first, last = runs[0][0], runs[-1][1]
+        if not content.last or last < content.first or first > content.last:
+            return content
+        if len(runs) == 1 and first <= content.first and content.last <= last:
+            txn.drop(self._logs, delete=False)
+            return content._replace(first=0, last=0, configurations=()).without_tail()
+        kept: list[tuple[bytes, bytes]] = []  # of the blocks that the runs cut into
+        with txn.cursor(self._logs) as cursor:
+            cursor.set_range(log_key(first))
+            while key := cursor.key():  # b"" behind the last block
+                block = read_block(key, cursor.value())
+                if block.first > last:
+                    break
+                kept.extend(left_of(block, runs))
+                cursor.delete()  # and go on to the next
+            # Up to the tail, but not all before it: the journal alone could not tell that from a loss.
+            reaches_tail = last == content.tail_from - 1 and first > content.first
+            if last >= content.tail_from or reaches_tail:
+                for item in content.tail:
+                    kept.extend(left_of(read_block(*item), runs))
+                content = content.without_tail()
+            cursor.putmulti(kept)
+        configurations = tuple(
+            index for index in content.configurations if not any(a <= index <= b for a, b in runs)
+        )
+        first, last = self._read_ends(txn)
+        if content.tail:
+            return content._replace(first=first or content.tail_from, configurations=configurations)
+        return content._replace(first=first, last=last, configurations=configurations).without_tail()
+
+
+def _to_remember(before: Content, content: Content, journal: int) -> Iterator[tuple[bytes, bytes]]:
+    """The values beside the log that have changed.  What the tail brought, the database does not know yet."""
+    takes_over = content.epoch != before.epoch
+    if takes_over:
+        yield _JOURNAL, pack_indexes((journal, content.epoch))
+    if takes_over or content.configurations != before.configurations:
+        yield _CONFIGURATIONS, pack_indexes(content.configurations)
+    if takes_over or content.committed != before.committed:
+        yield _COMMITTED, content.committed.to_bytes(8, "big")
+
+
+class Content(NamedTuple):
+    """What the log holds, as of the last write.  Replaced as a whole, after the write returned.
+
+    Attributes:
+        tail: blocks at its end that the journal has and the database has not.
+        tail_from: index of the tail's first entry; behind the last one if it is empty.
+        epoch: of the journal.  While there is a tail, the end of the log in the database is of this
+            epoch exactly: the transaction that changes it stores the next one.
+    """
+
+    first: int
+    last: int
+    configurations: tuple[int, ...]
+    committed: int
+    tail: tuple[tuple[bytes, bytes], ...]
+    tail_from: int
+    epoch: int
+
+    def is_followed_by(self, batch: Batch) -> bool:
+        """Whether ``batch`` has no gaps and goes on where the log ends."""
+        return len(batch.runs) == 1 and (not self.last or batch.runs[0][0] == self.last + 1)
+
+    def with_appended(self, append: Append) -> Content:
+        """What the log holds once ``append`` is the end of its tail."""
+        return Content(
+            self.first or append.first,
+            append.last,
+            (*self.configurations, *append.configurations),
+            append.committed,
+            (*self.tail, *append.items),
+            self.tail_from if self.tail else append.first,
+            self.epoch,
+        )
+
+    def without_tail(self) -> Content:
+        """The same, all of it in the database."""
+        return self._replace(tail=(), tail_from=self.last + 1)
+
+
+def with_tail(stored: Content, records: Sequence[bytes]) -> Content:
+    """What a log holds whose database holds ``stored`` and whose journal holds ``records``.
+
+    Raises:
+        JournalDamage: they do not go together.
+    """
+    content = stored
+    for record in records:
+        try:
+            append = decode_append(record)
+        except CorruptStoreError as error:
+            raise JournalDamage(str(error)) from error
+        if content.last and append.first != content.last + 1:
+            raise JournalDamage(f"it goes on with entry {append.first} after entry {content.last}")
+        content = content.with_appended(append)
+    configurations = tuple(sorted(set(content.configurations)))
+    return content._replace(configurations=configurations, committed=max(stored.committed, content.committed))
+
+
+def tail_blocks(content: Content, first: int) -> Iterator[Block]:
+    """The blocks of the tail that end at or after ``first``, ascending."""
+    for key, value in content.tail:
+        if int.from_bytes(key, "big") >= first:
+            yield read_block(key, value)
+
+
+def read_entries(blocks: Iterable[Block], first: int, last: int, max_bytes: int) -> list[Log]:
+    """Entries from ``first`` on out of ascending ``blocks``, at most to ``last``: one at least, within ``max_bytes``.
+
+    Raises:
+        LogNotFoundError: one of them is not there.
+    """
+    logs: list[Log] = []
+    size = 0
+    for block in blocks:
+        index = first + len(logs)
+        if block.first > index:
+            break
+        for log in block.logs(index, min(last, block.last)):
+            size += len(log.data) + len(log.extensions)
+            if logs and size > max_bytes:
+                return logs
+            logs.append(log)
+        if block.last >= last or size > max_bytes:
+            return logs
+    raise LogNotFoundError(first + len(logs))
+
+
+def left_of(block: Block, runs: Sequence[tuple[int, int]]) -> Iterator[tuple[bytes, bytes]]:
+    """What is left of ``block`` without the ascending ``runs``, as blocks."""
+    for first, last in _outside(block.first, block.last, runs):
+        yield encode_block(last, list(block.encoded(first, last)))
+
+
+def _outside(first: int, last: int, runs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """What is left of ``first`` to ``last`` without the ascending ``runs``, as runs."""
+    for run_first, run_last in runs:
+        if run_last < first or run_first > last:
+            continue
+        if run_first > first:
+            yield first, run_first - 1
+        first = run_last + 1
+    if first <= last:
+        yield first, last

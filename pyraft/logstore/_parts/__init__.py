@@ -1,1 +1,0 @@
-"""Parts of the log stores, for those alone."""

@@ -1,0 +1,190 @@
+"""The log and the votes of a server that is not running, read without changing a byte of its directory.
+
+``LMDBStore`` signs the lock, mends and tidies up as it opens a directory.  Who looks for the reason of an
+accident must not do that.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import chain
+from pathlib import Path
+from typing import NoReturn
+
+import lmdb
+
+from ..errors import REJOIN, CorruptStoreError, LogNotFoundError, StorageError
+from ..log import Log
+from ..runtime.fs import disk_errors
+from ._lmdb.database import Content, read_entries, tail_blocks, with_tail
+from ._lmdb.directory import StoppedDirectory
+from ._lmdb.journal import JournalDamage, read_records
+from ._lmdb.records import Block, log_key, read_block, read_stable, unpack_indexes
+from ._lmdb.verify import CORRUPT
+from .base import LogStore, StableStore
+
+
+class StoppedStore(LogStore, StableStore):
+    """Opened to be read.  Its server cannot start until it is closed.  One thread.
+
+    Attributes:
+        server_id: whose it is, None if nobody said so.
+        configurations: indexes of the entries that say who the members are.
+    """
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        """Open the directory ``path``.
+
+        Raises:
+            ConfigError: it is no server's.
+            StorageError: a server uses it, or it cannot be read.
+            CorruptStoreError: files are missing, truncated or damaged.
+        """
+        self._directory = StoppedDirectory(Path(path).absolute())
+        self.directory = str(self._directory.path)
+        self.server_id = self._directory.server_id
+        self._env: lmdb.Environment | None = None
+        try:
+            with self._errors(), disk_errors(f"cannot read {self._directory.data_file}"):
+                self._open()
+        except BaseException:
+            self.close()
+            raise
+
+    def _open(self) -> None:
+        self._env = lmdb.open(str(self._directory.path), readonly=True, lock=False, create=False, max_dbs=2)
+        self._logs = self._env.open_db(b"logs", create=False)
+        self._stable = self._env.open_db(b"stable", create=False)
+        self._txn = self._env.begin()
+        configurations = unpack_indexes(self._own(b"configurations"))
+        first, last = self._ends()
+        committed = int.from_bytes(self._own(b"committed"), "big")
+        stored = Content(first, last, configurations, committed, (), last + 1, 0)
+        journal = unpack_indexes(self._own(b"journal"))  # none: made by a version that had no journal
+        self._content = with_tail(stored, self._read_journal(*journal) if journal else [])
+        self.configurations = self._content.configurations
+
+    def _read_journal(self, identity: int, epoch: int) -> list[bytes]:
+        try:
+            return read_records(self._directory.journal_file, identity, epoch)
+        except FileNotFoundError as error:
+            raise JournalDamage(
+                "it is missing, and entries that were acknowledged may be lost with it"
+            ) from error
+
+    def _own(self, name: bytes) -> bytes:
+        """A value of the store's own, b"" if there is none."""
+        record = self._txn.get(b"p" + name, db=self._stable)
+        return b"" if record is None else read_stable(b"p" + name, record)
+
+    def _ends(self) -> tuple[int, int]:
+        with self._txn.cursor(self._logs) as cursor:
+            if not cursor.first():
+                return 0, 0
+            oldest = read_block(cursor.key(), cursor.value())
+            cursor.last()
+            return oldest.first, int.from_bytes(cursor.key(), "big")
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        file = self._directory.data_file
+        try:
+            yield
+        except JournalDamage as error:
+            raise CorruptStoreError(
+                f"{self._directory.journal_file} is damaged: {error}. {REJOIN}."
+            ) from error
+        except (*CORRUPT, lmdb.NotFoundError, CorruptStoreError, SystemError) as error:
+            raise CorruptStoreError(f"{file} is damaged: {error}. {REJOIN}.") from error
+        except lmdb.Error as error:
+            raise StorageError(f"cannot read {file}: {error}") from error
+
+    # Reading
+
+    def first_index(self) -> int:
+        return self._content.first
+
+    def last_index(self) -> int:
+        return self._content.last
+
+    def get_commit_index(self) -> int:
+        return self._content.committed
+
+    def get_log(self, index: int) -> Log:
+        return self.get_logs(index, index, 0)[0]
+
+    def get_logs(self, first: int, last: int, max_bytes: int) -> list[Log]:
+        if not 0 < self._content.first <= first <= min(last, self._content.last):
+            raise LogNotFoundError(first)
+        with self._errors():
+            return read_entries(self._blocks(first), first, last, max_bytes)
+
+    def _blocks(self, first: int) -> Iterator[Block]:
+        """The blocks that end at or after ``first``, ascending."""
+        stored = (read_block(key, value) for key, value in self._records(first))
+        return chain(stored, tail_blocks(self._content, first))
+
+    def _records(self, first: int) -> Iterator[tuple[bytes, bytes]]:
+        with self._txn.cursor(self._logs) as cursor:
+            found = cursor.set_range(log_key(first))
+            while found:
+                yield cursor.key(), cursor.value()
+                found = cursor.next()
+
+    def get(self, key: bytes) -> bytes | None:
+        with self._errors():
+            record = self._txn.get(b"u" + key, db=self._stable)
+            return None if record is None else read_stable(b"u" + key, record)
+
+    def findings(self) -> Iterator[str]:
+        """Read everything; say what is wrong with each piece that is damaged or missing."""
+        expected, term = self._content.first, 0
+        with self._errors():
+            with self._txn.cursor(self._stable) as cursor:
+                for key, record in cursor:
+                    try:
+                        read_stable(key, record)
+                    except CorruptStoreError as error:
+                        yield str(error)
+            for key, value in chain(self._records(0), self._content.tail):
+                try:
+                    block = read_block(key, value)
+                    logs = list(block.logs(block.first, block.last))
+                except CorruptStoreError as error:
+                    yield str(error)
+                    expected = int.from_bytes(key, "big") + 1
+                    continue
+                if block.first != expected:
+                    yield f"the log goes on with entry {block.first} where {expected} is expected"
+                for log in logs:
+                    if log.term < term:
+                        yield f"entry {log.index} is of term {log.term}, and one before it of term {term}"
+                    term = log.term
+                expected = block.last + 1
+
+    # Writing: not here
+
+    def store_logs(self, logs: Sequence[Log]) -> None:
+        self._refuse()
+
+    def set(self, key: bytes, value: bytes) -> None:
+        self._refuse()
+
+    def delete_range(self, first: int, last: int) -> None:
+        """Go on as if the whole log were gone, as a start may want it.  The disk keeps it."""
+        if first > self._content.first or last < self._content.last:
+            self._refuse()
+        self._content = self._content._replace(first=0, last=0, tail=(), configurations=())
+
+    def _refuse(self) -> NoReturn:
+        raise StorageError(f"{self.directory} was opened to be read only")
+
+    def close(self) -> None:
+        """Let its server start again.  Idempotent."""
+        env, self._env = self._env, None
+        if env is not None:
+            with suppress(lmdb.Error):
+                env.close()
+        self._directory.release()

@@ -1,0 +1,1 @@
+"""The HTTP API: routes, authentication, event streams, metrics and the dashboard."""

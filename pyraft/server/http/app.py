@@ -1,0 +1,198 @@
+"""The HTTP side as an ASGI application: run by ``Server``, or mounted in somebody's own web application."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any
+
+from ..._advice import in_commands
+from ...errors import (
+    CommandFailedError,
+    CommandTooLargeError,
+    ConfigError,
+    ConflictError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    RaftError,
+    RaftShutdownError,
+    ReadTimeoutError,
+    SessionEndedError,
+    StateFullError,
+    TransferFailedError,
+    UnsupportedProtocolError,
+)
+from ...fsm import FSM
+from ...raft import Raft
+from ..gateway.gateway import Gateway
+from ..gateway.proposals import NotFoundError, WrongCommandError
+from ..gateway.reads import NO_STORE
+from .auth import READ, Guard
+from .messages import (
+    Answer,
+    Budget,
+    Gone,
+    Receive,
+    Refusal,
+    Request,
+    Scope,
+    Send,
+    in_json,
+    receipt_for,
+    write,
+)
+from .routes import find_route, label_of
+from .session_routes import serve_news
+from .watch import Watches
+
+_log = logging.getLogger(__name__)
+
+_FOR_PROGRAMS = ("/v1/sessions", "/v1/read", "/v1/members")
+
+
+class App:
+    """An ASGI application that serves clients of ``raft`` below ``/v1``.
+
+    Mounted in another application it checks no ``Host`` and no token unless it is given a ``Guard``: who may come
+    in is then up to that one.
+    """
+
+    def __init__(
+        self, raft: Raft, fsm: FSM, *, guard: Guard | None = None, gateway: Gateway | None = None
+    ) -> None:
+        """Serve ``raft``, whose state machine is ``fsm``: a ``Store``, or one of your own for ``POST /v1/apply``."""
+        self.gateway = Gateway(raft, fsm) if gateway is None else gateway
+        self._guard = Guard() if guard is None else guard
+        self._budget = Budget()
+        self._watches: Watches | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def close(self) -> None:
+        """End the watches, and answer other members no more.  Any thread."""
+        loop, watches = self._loop, self._watches
+        if loop is not None and watches is not None and not loop.is_closed():
+            loop.call_soon_threadsafe(watches.close)
+        self.gateway.close()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            await _live(receive, send)
+        elif scope["type"] == "http":
+            await self._serve(scope, receive, send)
+        elif scope["type"] == "websocket":
+            await send({"type": "websocket.close", "code": 1003})
+
+    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request: Request | None = None
+        is_change = False
+        label, now = "none", asyncio.get_running_loop().time
+        began = now()
+        query = scope.get("query_string", b"")
+        try:
+            request = Request(scope, receive, self._budget)
+            route, name = find_route(request)
+            label = label_of(route)
+            is_change = request.method not in ("GET", "HEAD") and route.right != READ
+            self._guard.check(request, route.right)
+            route.check(request)
+            if route.is_endless:
+                if request.method == "HEAD":
+                    raise Refusal(405, "ask with GET: this goes on until you leave", {"allow": "GET"})
+                send = self._guard.while_allowed(request, route.right, send)
+            if route.serve is None:
+                await self._stream(request, name, receive, send)
+                return
+            tracing = self.gateway.tracing
+            if tracing is None or route.is_endless:
+                answer = await route.serve(self.gateway, request, name)
+            else:
+                with tracing.request(request, label):
+                    answer = await route.serve(self.gateway, request, name)
+        except Gone:
+            return
+        except Exception as error:
+            answer = _answer_to(error, query)
+        finally:
+            if request is not None:
+                request.close()
+        self.gateway.requests.add(label, answer.status, now() - began)
+        if request is not None and request.path.startswith(_FOR_PROGRAMS):
+            self._tell_whereabouts(answer)
+        try:
+            await write(send, answer, request, self._budget)
+        except Gone:
+            return
+        except Refusal as refusal:
+            # Nobody may be told to repeat what was done.
+            unknown = OutcomeUnknownError(f"it may have been done, and {refusal}")
+            await write(send, _answer_to(unknown if is_change else refusal, query), None, self._budget)
+
+    async def _stream(self, request: Request, name: str, receive: Receive, send: Send) -> None:
+        """Changes of keys; or, with the id of a session, what is lent to it."""
+        store = self.gateway.store
+        if store is None:
+            raise Refusal(501, NO_STORE)
+        loop = asyncio.get_running_loop()
+        # An application may be run by several, one after the other.
+        if self._watches is None or self._loop is not loop:
+            self._loop, self._watches = loop, Watches(self.gateway, store)
+        if name:
+            await serve_news(self.gateway, self._watches, name, request, receive, send)
+        else:
+            await self._watches.serve(request, receive, send)
+
+    def _tell_whereabouts(self, answer: Answer) -> None:
+        """Clients that send much save the way over another member, and all learn in time that there are others."""
+        answer.headers["pyraft-members"] = str(self.gateway.members_index())
+        answer.headers["pyraft-receipts"] = "1"  # lets a client distrust later errors that have no receipt
+        leader = self.gateway.leader_clients()
+        if leader is not None and leader.isascii() and leader.isprintable():
+            answer.headers["pyraft-leader"] = leader
+
+
+async def _live(receive: Receive, send: Send) -> None:
+    while True:
+        message = await receive()
+        if message["type"] == "lifespan.startup":
+            await send({"type": "lifespan.startup.complete"})
+        else:
+            await send({"type": "lifespan.shutdown.complete"})
+            return
+
+
+_STATUS: list[tuple[type[Exception], int]] = [
+    (NotFoundError, 404),
+    (ConflictError, 412),
+    (StateFullError, 507),
+    (SessionEndedError, 410),
+    (CommandFailedError, 409),
+    (CommandTooLargeError, 413),
+    (UnsupportedProtocolError, 501),
+    (TransferFailedError, 409),
+    (ReadTimeoutError, 503),
+    (NotAppliedError, 503),
+    (OutcomeUnknownError, 504),
+    (ConfigError, 400),
+]
+
+
+def _answer_to(error: Exception, query: bytes = b"") -> Answer:
+    """What a client hears of ``error``."""
+    if isinstance(error, Refusal):
+        body = {"error": str(error), **error.more, **receipt_for(query, error.status)}
+        return in_json(error.status, body, error.headers)
+    status = next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
+    if isinstance(error, RaftShutdownError):
+        status = 504 if error.outcome_unknown else 503
+    if status == 500:
+        _log.error("a request failed: %r", error, exc_info=None if isinstance(error, RaftError) else error)
+    more: dict[str, Any] = {"found": error.found} if isinstance(error, ConflictError) else {}
+    if isinstance(error, WrongCommandError):
+        status, more = 413 if error.is_too_large else 400, {"number": error.number}
+    headers = {"retry-after": "1"} if status == 503 else {}
+    # Their own keys, and their state machine's words.
+    is_theirs = isinstance(error, ConflictError | CommandFailedError)
+    text = str(error) if is_theirs else in_commands(str(error))
+    return in_json(
+        status, {"error": text or type(error).__name__, **more, **receipt_for(query, status)}, headers
+    )

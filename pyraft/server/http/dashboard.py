@@ -1,0 +1,369 @@
+"""What the page at ``/`` shows: every member, what is wrong, how fast it goes, who has and awaits what.
+
+Members are asked only while somebody looks, and once for everybody who does.  One that is silent holds up nobody:
+the picture is made of the latest answer of each.
+
+Who has led since when, as one member saw it: for people who come later and ask what happened.
+
+The page for people: one file that comes with the package, and may load nothing from elsewhere.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from base64 import b64encode
+from collections import deque
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import suppress
+from functools import cache, partial
+from hashlib import sha256
+from itertools import islice
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ..._addresses import reachable
+from ...errors import ConfigError, RaftError, UnsupportedProtocolError
+from ...metrics import quantile
+from ...observers import LeaderObservation, Observer
+from ...raft import Raft
+from ...runtime import Runtime
+from ...store import Sessions, Store
+from ...store.codec import pack, unpack
+from ..gateway.proposals import VERSION
+from .health import judge
+from .messages import Answer, Refusal, Request
+
+if TYPE_CHECKING:
+    from ...futures import RaftFuture
+    from ..gateway.gateway import Gateway
+
+MOST_LOOKING = 200
+PERIOD = 0.5
+"""Seconds between two pictures."""
+_ELECTION_PERIOD = 0.1
+"""The same while nobody leads, as that is soon over."""
+_PATIENCE = 1.0
+_ANSWER_SECONDS = 0.1
+"""So long a picture waits for the members' answers; later ones are in the next."""
+_FIRST_SECONDS = 0.5
+_LOOK_SECONDS = 0.005
+_RATE_SECONDS = 10.0
+_MOST_SHOWN = 50
+_MOST_PEOPLE = 10
+_MOST_LETTERS = 200
+_HISTOGRAM = "commit_seconds"
+
+Numbers = Mapping[str, int | float]
+
+_MOST = 50
+
+
+class Overview:
+    """For all who look at one member.  ``describe`` on any thread, the rest in the loop."""
+
+    def __init__(self, gateway: Gateway, runtime: Runtime) -> None:
+        """Begin to note who leads."""
+        self._gateway = gateway
+        self._raft = gateway.raft
+        self._runtime = runtime
+        self._id = gateway.raft.status().id
+        self._leaders = Leaders(gateway.raft, runtime)
+        self._known: dict[str, dict[str, Any]] = {}
+        self._asked: dict[str, RaftFuture[bytes]] = {}
+        self._paces: dict[str, Pace] = {}
+        self._looking = 0
+        self._is_over = False
+        self._is_drawing = False
+        self._period = PERIOD
+        self._drawn_at = -inf
+        self._event = b""
+
+    def close(self) -> None:
+        """Who looks is told no more.  Any thread."""
+        self._is_over = True
+        self._leaders.close()
+
+    def describe(self) -> dict[str, Any]:
+        """This member, closely: for the one that somebody looks at."""
+        status = self._raft.status()
+        numbers = self._raft.metrics()
+        return {
+            **self._gateway.describe(),
+            "first_index": status.first_index,
+            "snapshot_index": status.snapshot_index,
+            "leaders": self._leaders.tell(),
+            "peers": {
+                peer.id: {"match": peer.match, "state": str(peer.state)} for peer in status.peers.values()
+            },
+            "numbers": {name: value for name, value in numbers.items() if name.startswith(_HISTOGRAM)},
+        }
+
+    async def serve(self) -> Answer:
+        """Server-sent events, each the whole picture, until the client goes."""
+        if self._looking >= MOST_LOOKING or self._is_over:
+            raise Refusal(
+                503, f"{MOST_LOOKING} look at this member already: ask another one", {"retry-after": "5"}
+            )
+        headers = {"content-type": "text/event-stream; charset=utf-8", "x-accel-buffering": "no"}
+        return Answer(200, b"", headers, self._events())
+
+    async def _events(self) -> AsyncGenerator[bytes, None]:
+        self._looking += 1
+        try:
+            while not self._is_over:
+                yield await self._picture()
+                await asyncio.sleep(self._period)
+        finally:
+            self._looking -= 1
+
+    async def _picture(self) -> bytes:
+        """The latest one, which whoever comes first makes for all."""
+        while self._is_drawing:
+            await asyncio.sleep(_LOOK_SECONDS)
+        age = self._runtime.now() - self._drawn_at
+        if age < 0.9 * self._period:
+            return self._event
+        self._is_drawing = True
+        try:
+            if age > _RATE_SECONDS:  # nobody has looked for a while
+                self._known.clear()
+                self._paces.clear()
+            me = self.describe()  # at the same time as the others, or somebody would seem to be behind
+            self._ask_all()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_ANSWER_SECONDS if self._known else _FIRST_SECONDS):
+                    while self._asked:
+                        await asyncio.sleep(_LOOK_SECONDS)
+            self._drawn_at = self._runtime.now()
+            self._event = f"data: {json.dumps(self.draw(me))}\n\n".encode()
+        finally:
+            self._is_drawing = False
+        return self._event
+
+    # -- members -------------------------------------------------------------------------------------
+
+    def _ask_all(self) -> None:
+        question = pack([VERSION, "who", "closely"])
+        for member in self._raft.status().configuration.servers:
+            if member.id == self._id or member.id in self._asked:
+                continue
+            try:
+                answer = self._raft.ask(member.id, question, _PATIENCE)
+            except RaftError as error:
+                self._miss(member.id, error)
+                continue
+            self._asked[member.id] = answer
+            answer.add_done_callback(partial(self._take_answer, member.id, answer))
+
+    def _take_answer(self, id: str, answer: RaftFuture[bytes], _: object) -> None:
+        """On any thread."""
+        try:
+            found = unpack(answer.result())
+            if not isinstance(found, dict):
+                raise ConfigError("it answered something else")
+            self._known[id] = {**self._gateway.compared(found), "answers": True}
+        except Exception as error:
+            self._miss(id, error)
+        finally:
+            self._asked.pop(id, None)
+
+    def _miss(self, id: str, error: Exception) -> None:
+        """It did not answer; one that cannot may be as well as any other."""
+        answers = None if isinstance(error, UnsupportedProtocolError) else False
+        self._known[id] = {**self._known.get(id, {}), "answers": answers, "error": str(error)}
+
+    def _members(self, me: dict[str, Any]) -> list[dict[str, Any]]:
+        found = []
+        for member in self._raft.status().configuration.servers:
+            about = dict(self._known.get(member.id, {"answers": None}))
+            if member.id == self._id:
+                about = {**me, "answers": True}
+            clients = about.pop("clients", None)
+            with suppress(ConfigError):
+                about["clients"] = reachable(str(clients), member.address)
+            found.append(
+                {
+                    **about,
+                    "id": member.id,
+                    "address": member.address,
+                    "suffrage": member.suffrage.name.lower(),
+                }
+            )
+        return found
+
+    # -- the picture -----------------------------------------------------------------------------------
+
+    def draw(self, me: dict[str, Any]) -> dict[str, Any]:
+        """Everything, as it is known now; ``me``: what this member says of itself."""
+        members = self._members(me)
+        for member in members:
+            numbers = member.pop("numbers", None)
+            if numbers and member["answers"]:
+                self._paces.setdefault(member["id"], Pace()).add(self._runtime.now(), numbers)
+        works = {id: pace.tell() for id, pace in self._paces.items()}
+        verdict = judge(
+            self._id, members, me["problems"], max((one["rate"] for one in works.values()), default=0.0)
+        )
+        self._period = PERIOD if verdict.leader else _ELECTION_PERIOD
+        leader = next((one for one in members if one["id"] == verdict.leader), None)
+        history = (leader or me).get("leaders") or me["leaders"]
+        followed = (leader or me).get("peers", {})
+        for member in members:
+            if "last_index" not in member and member["id"] in followed:
+                member["last_index"] = followed[member["id"]]["match"]  # at least
+            for name in ("leaders", "peers", "problems"):
+                member.pop(name, None)
+        return {
+            "asked": self._id,
+            "member": any(one["id"] == self._id for one in members),
+            **verdict.as_dict(),
+            "leaders": history[:_MOST_PEOPLE],
+            "members": members,
+            "work": works.get(verdict.leader or ""),
+            **self._state(),
+        }
+
+    def _state(self) -> dict[str, Any]:
+        """What the state machines of this library have, as this member holds it."""
+        found: dict[str, Any] = {}
+        store, fsm = self._gateway.store, self._gateway.fsm
+        if isinstance(fsm, Sessions):
+            found["sessions"] = _sessions(fsm, store)
+        if store is not None:
+            sizes = store.sizes()
+            found["keys"] = {"count": sizes.keys, "bytes": sizes.bytes}
+            shelves = [
+                {
+                    "name": shown_text(one.shelf),
+                    "slots": one.slots,
+                    "free": one.free,
+                    "lent": one.lent,
+                    "waiting": one.waiting,
+                    "holders": [
+                        {"session": who.session, "note": shown_text(who.note)} for who in one.holders
+                    ],
+                    "line": [{"session": who.session, "note": shown_text(who.note)} for who in one.line],
+                }
+                for one in store.busiest(2 * _MOST_SHOWN, _MOST_PEOPLE)
+            ]
+            found["locks"] = [one for one in shelves if one["slots"]][:_MOST_SHOWN]
+            found["queues"] = [one for one in shelves if not one["slots"]][:_MOST_SHOWN]
+        return found
+
+
+def _sessions(fsm: Sessions, store: Store | None) -> dict[str, Any]:
+    everybody = fsm.open
+    some = []
+    for id, ttl in islice(everybody.items(), _MOST_SHOWN):
+        has = [] if store is None else [shown_text(loan.shelf) for loan in store.loans(id)[:_MOST_PEOPLE]]
+        some.append({"id": id, "ttl": round(ttl, 3), "has": has})
+    return {"count": len(everybody), "some": some}
+
+
+def shown_text(text: str | bytes) -> str:
+    """What a user wrote, short enough to look at, and with what is no text as ``\\x..``."""
+    if isinstance(text, bytes):
+        text = text[: 4 * _MOST_LETTERS].decode(errors="backslashreplace")
+    return text if len(text) <= _MOST_LETTERS else f"{text[:_MOST_LETTERS]}…"
+
+
+class Pace:
+    """How many commands a member committed lately, and how long that took."""
+
+    def __init__(self) -> None:
+        self._seen: deque[tuple[float, Numbers]] = deque()
+
+    def add(self, now: float, numbers: Numbers) -> None:
+        """Take in the numbers of its histogram; they begin anew when it does."""
+        if self._seen and numbers[f"{_HISTOGRAM}_count"] < self._seen[-1][1][f"{_HISTOGRAM}_count"]:
+            self._seen.clear()
+        self._seen.append((now, numbers))
+        while len(self._seen) > 2 and self._seen[1][0] <= now - _RATE_SECONDS:
+            self._seen.popleft()
+
+    def tell(self) -> dict[str, Any]:
+        """Commands a second, and how long 50 and 99 of a hundred took at most: None if there were none."""
+        (began, first), (now, last) = self._seen[0], self._seen[-1]
+        lately = {name: value - first.get(name, 0) for name, value in last.items()}
+        return {
+            "rate": round(lately[f"{_HISTOGRAM}_count"] / max(now - began, PERIOD), 1),
+            "p50": quantile(lately, _HISTOGRAM, 0.5),
+            "p99": quantile(lately, _HISTOGRAM, 0.99),
+        }
+
+
+class Reign(NamedTuple):
+    """From ``since`` on, until the next one."""
+
+    since: float
+    leader: str | None
+    """None: this member knew of nobody."""
+    term: int
+
+
+class Leaders:
+    """The latest changes.  Any thread."""
+
+    def __init__(self, raft: Raft, runtime: Runtime) -> None:
+        """Begin to watch."""
+        self._raft = raft
+        self._runtime = runtime
+        self._reigns = deque([self._reign(raft.leader_id)], _MOST)
+        self._observer = Observer(self._note, capacity=1)
+        raft.register_observer(self._observer)
+
+    def close(self) -> None:
+        """Watch no more."""
+        self._raft.deregister_observer(self._observer)
+
+    def tell(self) -> list[dict[str, Any]]:
+        """All of them, the latest first; times as seconds ago, since clocks differ."""
+        now = self._runtime.now()
+        return [
+            {"ago": round(max(now - one.since, 0.0), 1), "leader": one.leader, "term": one.term}
+            for one in reversed(list(self._reigns))
+        ]
+
+    def _reign(self, leader: str | None) -> Reign:
+        return Reign(self._runtime.now(), leader, self._raft.term)
+
+    def _note(self, observation: object) -> bool:
+        """On the notify thread.  Nothing is left for anybody to fetch."""
+        if isinstance(observation, LeaderObservation):
+            reign = self._reign(observation.leader_id)
+            latest = self._reigns[-1]
+            if (reign.leader, reign.term) != (latest.leader, latest.term):
+                self._reigns.append(reign)
+        return False
+
+
+async def serve_page(gateway: Gateway, request: Request, name: str) -> Answer:
+    """The page itself has no data of the cluster: that it fetches as whoever looks."""
+    text, policy = _page()
+    headers = {
+        "content-type": "text/html; charset=utf-8",
+        "content-security-policy": policy,
+        "referrer-policy": "no-referrer",
+    }
+    return Answer(200, text, headers)
+
+
+@cache
+def _page() -> tuple[bytes, str]:
+    """The file, and what a browser may do with it: run its own script and style, and ask its own server."""
+    text = Path(__file__).with_name("dashboard.html").read_text(encoding="utf-8")
+    hashes = {
+        kind: " ".join(
+            f"'sha256-{b64encode(sha256(inside.encode()).digest()).decode()}'"
+            for inside in re.findall(f"<{kind}>(.*?)</{kind}>", text, re.DOTALL)
+        )
+        for kind in ("script", "style")
+    }
+    policy = (
+        f"default-src 'self'; script-src {hashes['script']}; style-src {hashes['style']}; img-src data:; "
+        f"base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    )
+    return text.encode(), policy

@@ -1,0 +1,373 @@
+"""What each address of ``/v1`` does."""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64encode
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from difflib import get_close_matches
+from itertools import islice
+from math import inf
+from typing import Any, NamedTuple, TypeVar
+
+from ...errors import RaftError, ReadTimeoutError, UnsupportedProtocolError
+from ...store import Store, check_command, commands, extensions
+from ...store.codec import refusal
+from ..gateway.gateway import Gateway
+from ..gateway.reads import NO_STORE
+from ..gateway.sessions import SHORTEST_TTL
+from .auth import ADMIN, READ, WRITE
+from .dashboard import serve_page
+from .health import DOWN, judge
+from .messages import Answer, Refusal, Request, in_json, in_time
+from .metrics import exposition
+from .reads import read_fresh
+from .session_routes import do, end_session, open_session, read
+from .watch import as_json
+
+T = TypeVar("T")
+
+_PREFIX = "/v1/"
+_AT_ROOT = ("/metrics", "/status", "/health", "/ready")
+"""Also there, where Prometheus and balancers look by themselves."""
+_READY_SECONDS = 5.0
+_TYPED = 10
+"""So many parameters are looked at for slips: each takes 25 µs, and thousands fit into a request."""
+_MEMBERS_SECONDS = 2.0
+"""So long a list of members waits for a leader who confirms it."""
+
+
+class Route(NamedTuple):
+    """A way to answer, and the right that it takes; without ``serve`` it is a stream of changes.
+
+    Attributes:
+        takes: its parameters, where a misspelt one would do harm.  Others are passed over.
+    """
+
+    serve: Callable[[Gateway, Request, str], Awaitable[Answer]] | None
+    right: str | None
+    takes: tuple[str, ...] = ()
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether it goes on until the client goes."""
+        return self.serve is None or self.serve is _look
+
+    def check(self, request: Request) -> None:
+        """Raise Refusal if a parameter is misspelt: with ``tll=60`` a key would stay for ever."""
+        for name in islice(request.query, _TYPED):
+            meant = [] if name in self.takes else get_close_matches(name[:80].lower(), self.takes, 1)
+            if meant:
+                raise Refusal(400, f"{name!r:.80} is no parameter here: did you mean {meant[0]!r}?")
+
+
+def find_route(request: Request) -> tuple[Route, str]:
+    """Who answers ``request``, and the rest of its path.
+
+    Raises:
+        Refusal: nobody does.
+    """
+    if request.path in ("", "/"):
+        return _route({"GET": Route(serve_page, None)}, request), ""
+    path = f"/v1{request.path}" if request.path in _AT_ROOT else request.path
+    if not path.startswith(_PREFIX):
+        raise Refusal(404, f"there is nothing at {request.path!r:.200}: everything is below {_PREFIX}")
+    place, _, name = path.removeprefix(_PREFIX).partition("/")
+    if name and place in _NAMED:
+        place = f"{place}/"
+        id, _, verb = name.rpartition("/")
+        # An id may end so, too.  Only who deletes can mean one: a PUT for a POST must not add a member "n4/join".
+        if id and f"{place}/{verb}" in _ROUTES and request.method != "DELETE":
+            place, name = f"{place}/{verb}", id
+    elif name or place not in _ROUTES:
+        raise Refusal(404, f"there is nothing at {request.path!r:.200}")
+    return _route(_ROUTES[place], request), name
+
+
+def _route(methods: dict[str, Route], request: Request) -> Route:
+    route = methods.get("GET" if request.method == "HEAD" else request.method)
+    if route is None:
+        allowed = ", ".join(methods)
+        raise Refusal(405, f"{request.method:.20} does nothing here: use {allowed}", {"allow": allowed})
+    return route
+
+
+def _store(gateway: Gateway) -> Store:
+    if gateway.store is None:
+        raise Refusal(501, NO_STORE)
+    return gateway.store
+
+
+async def _fresh(gateway: Gateway, request: Request, look: Callable[[Store], T]) -> T:
+    """What ``look`` finds in the store, as old as the client allows."""
+    store = _store(gateway)
+
+    async def at_once() -> T:
+        return look(store)
+
+    return await read_fresh(gateway, at_once, request.seconds("max_age", 0.0, inf), request.timeout)
+
+
+async def _get_key(gateway: Gateway, request: Request, key: str) -> Answer:
+    entry = await _fresh(gateway, request, lambda store: store.get(key))
+    if entry is None:
+        raise Refusal(404, f"there is no key {key!r:.200}")
+    headers = {
+        "etag": f'"{entry.revision}"',
+        "content-type": "application/octet-stream",
+        "content-security-policy": "default-src 'none'; sandbox",  # a value may be a page with a program
+    }
+    if request.header("if-none-match") == headers["etag"]:
+        return Answer(304, b"", headers)
+    return Answer(200, entry.value, headers)
+
+
+async def _put_key(gateway: Gateway, request: Request, key: str) -> Answer:
+    _store(gateway)
+    ttl = request.seconds("ttl", 0.0, extensions.LONGEST_TTL)
+    if "ttl" in request.query and ttl < SHORTEST_TTL:
+        raise Refusal(400, f"ttl={ttl:g} is too short: the least is {SHORTEST_TTL:g} seconds")
+    expect = _expectation(request, key)
+    command = commands.write({key: await request.body()}, expect=expect, bound=ttl > 0)
+    revision = await in_time(gateway.apply(command, request.timeout, ttl), request)
+    return Answer(204, b"", {"etag": f'"{revision}"'})
+
+
+async def _delete_key(gateway: Gateway, request: Request, key: str) -> Answer:
+    _store(gateway)
+    command = commands.write(deletes=[key], expect=_expectation(request, key))
+    revision = await in_time(gateway.apply(command, request.timeout), request)
+    if not revision:
+        raise Refusal(404, f"there is no key {key!r:.200}")
+    return Answer(204)
+
+
+async def _add_to_key(gateway: Gateway, request: Request, key: str) -> Answer:
+    _store(gateway)
+    most = commands.LARGEST_NUMBER
+    amount = request.number("add", 1, -most, most)
+    if "add" not in request.query and await request.body():
+        raise Refusal(400, "POST adds to a number, as with ?add=5, and takes no value: to set one, use PUT")
+    number = await in_time(gateway.apply(commands.add(key, amount), request.timeout), request)
+    return Answer(200, b"%d\n" % number, {"content-type": "text/plain"})
+
+
+def _expectation(request: Request, key: str) -> dict[str, int]:
+    """The revision that the key must have, by the headers that HTTP has for it."""
+    match, none_match = request.header("if-match"), request.header("if-none-match")
+    if none_match is not None and none_match.strip() != "*":
+        raise Refusal(400, "If-None-Match may be * here: there is no such key")
+    if match is None:
+        return {} if none_match is None else {key: 0}
+    revision = match.strip().strip('"')
+    if not revision.isdecimal() or len(revision) > 19 or none_match is not None:
+        raise Refusal(400, f"If-Match {match!r:.80} is no revision: use the ETag of the key")
+    return {key: int(revision)}
+
+
+async def _list_keys(gateway: Gateway, request: Request, name: str) -> Answer:
+    prefix, after = request.query.get("prefix", ""), request.query.get("after", "")
+    limit = request.number("limit", 1000, 1, 10_000)
+    page = await _fresh(gateway, request, lambda store: store.page(prefix, after, limit, 1 << 20))
+    found: dict[str, Any] = {"keys": [as_json(entry) for entry in page.entries], "index": page.index}
+    if page.more:
+        found["after"] = page.entries[-1].key
+    return in_json(200, found)
+
+
+async def _apply(gateway: Gateway, request: Request, name: str) -> Answer:
+    command = await request.body()
+    check_command(gateway.fsm, command)
+    result = await in_time(gateway.apply(command, request.timeout), request)
+    if not isinstance(result, bytes | str | int | float | None):
+        try:
+            return in_json(200, _without_bytes(result))
+        except (TypeError, RecursionError):  # JSON cannot express an extension type or very deep nesting.
+            raise refusal("ResultNotSendable", type(result).__name__) from None
+    return Answer(
+        200, result if isinstance(result, bytes) else b"" if result is None else str(result).encode()
+    )
+
+
+def _without_bytes(value: Any) -> Any:
+    """What a command returned, for JSON: bytes as text, or in base64 where they are none."""
+    match value:
+        case bytes():
+            try:
+                return value.decode()
+            except UnicodeDecodeError:
+                return {"base64": b64encode(value).decode()}
+        case list():
+            return [_without_bytes(one) for one in value]
+        case dict():
+            return {_key_of(key): _without_bytes(one) for key, one in value.items()}
+    return value
+
+
+def _key_of(key: Any) -> Any:
+    return key.decode(errors="backslashreplace") if isinstance(key, bytes) else key
+
+
+async def _members(gateway: Gateway, request: Request, name: str) -> Answer:
+    with suppress(ReadTimeoutError, UnsupportedProtocolError):  # then it says what it knows
+        await gateway.refresh(0.0, min(request.timeout, _MEMBERS_SECONDS))
+    return in_json(200, {"members": await _everybody(gateway)})
+
+
+async def _everybody(gateway: Gateway) -> list[dict[str, Any]]:
+    """All members, with what each says of itself if it answers."""
+    members = gateway.raft.get_configuration().configuration.servers
+    answers = await asyncio.gather(*(_ask(gateway, member.id) for member in members))
+    peers = gateway.raft.status().peers
+    found = []
+    for member, answer in zip(members, answers, strict=True):
+        about: dict[str, Any] = {
+            "id": member.id,
+            "address": member.address,
+            "suffrage": member.suffrage.name.lower(),
+        }
+        peer = peers.get(member.id)
+        if peer is not None:
+            about["unheard"] = round(peer.last_contact, 3)
+        found.append({**answer, **about})
+    return found
+
+
+async def _ask(gateway: Gateway, id: str) -> dict[str, Any]:
+    try:
+        return {**await gateway.who(id), "answers": True}
+    except RaftError as error:  # of hashicorp/raft nobody hears how they are, though they may be well
+        return {
+            "answers": None if isinstance(error, UnsupportedProtocolError) else False,
+            "error": str(error),
+        }
+
+
+async def _change_member(verb: str, gateway: Gateway, request: Request, id: str, address: str = "") -> Answer:
+    seconds = request.seconds("timeout", 30.0, 600.0)
+    await in_time(gateway.change(verb, id, address, seconds), request, seconds)
+    return Answer(204)
+
+
+async def _put_member(gateway: Gateway, request: Request, id: str) -> Answer:
+    vote = request.query.get("vote", "true")
+    if vote not in ("true", "false"):
+        raise Refusal(400, f"vote={vote!r:.80} is neither true nor false")
+    try:
+        address = (await request.body()).decode().strip()
+    except UnicodeDecodeError as error:
+        raise Refusal(400, "the body is no address: host:port") from error
+    return await _change_member("add" if vote == "true" else "add-nonvoter", gateway, request, id, address)
+
+
+async def _take_in(gateway: Gateway, request: Request, id: str) -> Answer:
+    """For a server with an empty disk that wants to be a member."""
+    address = (await request.body()).decode(errors="replace").strip()
+    return await _change_member("join", gateway, request, id, address)
+
+
+async def _delete_member(gateway: Gateway, request: Request, id: str) -> Answer:
+    return await _change_member("remove", gateway, request, id)
+
+
+async def _let_lead(gateway: Gateway, request: Request, id: str) -> Answer:
+    return await _change_member("lead", gateway, request, id)
+
+
+async def _status(gateway: Gateway, request: Request, name: str) -> Answer:
+    """The whole cluster, as far as its members answer; ``alone``: only this one."""
+    me = gateway.describe()
+    if "alone" in request.query:
+        return in_json(200, me)
+    members = await _everybody(gateway)
+    verdict = judge(me["id"], members, me["problems"])
+    return in_json(
+        200,
+        {
+            "leader": verdict.leader,
+            "term": verdict.term or me["term"],
+            "healthy": verdict.state != DOWN,
+            "asked": me["id"],
+            "headline": verdict.headline,
+            "wrong": verdict.wrong,
+            "members": members,
+        },
+    )
+
+
+async def _health(gateway: Gateway, request: Request, name: str) -> Answer:
+    failure = gateway.describe()["failure"]
+    is_down = gateway.raft.state.name == "SHUTDOWN"
+    return in_json(503 if is_down else 200, {"healthy": not is_down, "failure": failure})
+
+
+async def _ready(gateway: Gateway, request: Request, name: str) -> Answer:
+    """Whether it holds all that was acknowledged when the question came."""
+    await gateway.refresh(0.0, _READY_SECONDS)
+    return in_json(200, {"ready": True})
+
+
+async def _look(gateway: Gateway, request: Request, name: str) -> Answer:
+    return await gateway.overview.serve()
+
+
+async def _metrics(gateway: Gateway, request: Request, name: str) -> Answer:
+    return exposition(gateway)
+
+
+async def _snapshot(gateway: Gateway, request: Request, name: str) -> Answer:
+    return await gateway.transfers.snapshot(gateway, request)
+
+
+async def _backup(gateway: Gateway, request: Request, name: str) -> Answer:
+    return await gateway.transfers.send(gateway, request)
+
+
+async def _restore(gateway: Gateway, request: Request, name: str) -> Answer:
+    return await gateway.transfers.take(gateway, request)
+
+
+_NAMED = ("keys", "members", "sessions")
+_ROUTES: dict[str, dict[str, Route]] = {
+    "keys/": {
+        "GET": Route(_get_key, READ),
+        "PUT": Route(_put_key, WRITE, ("ttl", "timeout")),
+        "DELETE": Route(_delete_key, WRITE, ("timeout",)),
+        "POST": Route(_add_to_key, WRITE, ("add", "timeout")),
+    },
+    "keys": {"GET": Route(_list_keys, READ)},
+    "watch": {"GET": Route(None, READ)},
+    "apply": {"POST": Route(_apply, WRITE)},
+    "sessions": {"POST": Route(open_session, WRITE)},
+    "sessions/": {"POST": Route(do, WRITE), "DELETE": Route(end_session, WRITE)},
+    "sessions//news": {"GET": Route(None, WRITE)},
+    "read": {"POST": Route(read, READ)},
+    "members": {"GET": Route(_members, READ)},
+    "members/": {
+        "PUT": Route(_put_member, ADMIN, ("vote", "timeout")),
+        "POST": Route(_put_member, ADMIN, ("vote", "timeout")),
+        "DELETE": Route(_delete_member, ADMIN),
+    },
+    "members//lead": {"POST": Route(_let_lead, ADMIN)},
+    "members//join": {"POST": Route(_take_in, ADMIN)},
+    "snapshot": {"POST": Route(_snapshot, ADMIN)},
+    "backup": {"GET": Route(_backup, ADMIN), "PUT": Route(_restore, ADMIN)},
+    "status": {"GET": Route(_status, READ)},
+    "overview": {"GET": Route(_look, READ)},
+    "metrics": {"GET": Route(_metrics, READ)},
+    "health": {"GET": Route(_health, None)},
+    "ready": {"GET": Route(_ready, None)},
+}
+"""By place (with a slash if a name follows, and what comes behind that) and method."""
+
+_LABELS = {
+    route: _PREFIX + place.replace("//", "/*/") + "*" * place.endswith("/")
+    for place, methods in _ROUTES.items()
+    for route in methods.values()
+}
+
+
+def label_of(route: Route) -> str:
+    """What metrics call it, whatever key or member was asked for."""
+    return _LABELS.get(route, "none")

@@ -1,0 +1,104 @@
+"""Takes new tokens and certificates from their files while the server runs."""
+
+from __future__ import annotations
+
+import logging
+import ssl
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from ..errors import ConfigError
+
+if TYPE_CHECKING:
+    from ..runtime import Runtime, Signal, Task
+    from ..transport.tls import Tls
+    from .http.auth import Rights
+
+_log = logging.getLogger(__name__)
+_LOOK_SECONDS = 1.0
+
+
+class Renewal:
+    """Looks at the files every second, on a thread of its own.
+
+    Attributes:
+        problems: why the newest tokens are not in force.  What is wrong with certificates the members' port says.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        rights: Rights | None,
+        tls: Tls | None,
+        on_change: Callable[[Tls | None], None] = lambda tls: None,
+    ) -> None:
+        """Nothing runs before ``start``. ``on_change`` is called after new tokens or certificates are loaded."""
+        from ..transport.tls import Certificates
+
+        self.problems: Sequence[str] = ()
+        self._runtime = runtime
+        self._rights = rights
+        self._on_change = on_change
+        self._certificates = None if tls is None else Certificates(runtime, tls)
+        self._context = None if tls is None else self._new_context(tls)
+        self._tls = tls
+        self._is_over: Signal = runtime.signal()
+        self._task: Task | None = None
+
+    def start(self, name: str) -> None:
+        """Begin, if there is a file to look at."""
+        has_tokens = self._rights is not None and self._rights.file is not None
+        if has_tokens or (self._tls is not None and self._tls.files is not None):
+            self._task = self._runtime.spawn(name, self._run)
+
+    def stop(self) -> None:
+        """End the thread.  Idempotent."""
+        self._is_over.set()
+        if self._task is not None:
+            self._task.join(_LOOK_SECONDS)
+
+    def context(self) -> ssl.SSLContext | None:
+        """What the clients' port needs for TLS: each new connection gets the certificates that are in force then."""
+        if self._tls is None:
+            return None
+        context = self._new_context(self._tls)
+        context.sni_callback = self._choose  # called for every connection, whether it names a host or not
+        return context
+
+    def _choose(self, connection: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> None:
+        assert self._context is not None
+        connection.context = self._context
+
+    def _new_context(self, tls: Tls) -> ssl.SSLContext:
+        from ..transport.tls import build_context
+
+        context = build_context(tls, "client port")
+        if self._rights is not None:  # who shows no certificate has a token
+            context.verify_mode = ssl.CERT_OPTIONAL
+        return context
+
+    def _run(self) -> None:
+        while not self._is_over.wait(_LOOK_SECONDS):
+            try:
+                self._look_at_tokens()
+                if self._certificates is not None:
+                    self._look_at_certificates(self._certificates.current())
+            except Exception:  # whatever it is: the next files may be right
+                _log.exception("tokens and certificates stay as they are")
+
+    def _look_at_tokens(self) -> None:
+        if self._rights is None:
+            return
+        try:
+            if self._rights.renew():
+                self.problems = ()
+                self._on_change(self._tls)
+                _log.info("the tokens were read again file=%s", self._rights.file)
+        except ConfigError as error:  # once for each change of the file
+            self.problems = (f"new tokens are not taken, and the old ones stay in force: {error}",)
+            _log.warning("%s", self.problems[0])
+
+    def _look_at_certificates(self, current: Tls) -> None:
+        if current is not self._tls:
+            self._context, self._tls = self._new_context(current), current
+            self._on_change(current)

@@ -1,0 +1,191 @@
+"""A snapshot on its way to the disk: whole under its name, or gone."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import BinaryIO, Protocol
+
+from ...errors import RaftError, StorageError, StoreFullError
+from ...runtime.fs import DISK_FULL, sync_directory, sync_file
+from .._crc64 import crc64
+from ..base import SnapshotMeta, SnapshotSink
+from .meta import META, REMEDY, STATE, encode_meta, open_file, unfinished
+from .reader import PIECE_BYTES, Expected, open_checked
+
+
+class SinksStore(Protocol):
+    """What a sink needs of the store that has begun it."""
+
+    def check_process(self) -> None:
+        """Raise ForkedProcessError in a forked child."""
+
+    @property
+    def is_foreign_process(self) -> bool:
+        """True in a forked child, which must leave the files alone."""
+
+    def reap(self) -> None:
+        """Drop the snapshots for which the new one takes the place."""
+
+
+class FileSink(SnapshotSink):
+    """A snapshot on its way to the disk.  One thread at a time."""
+
+    def __init__(self, store: SinksStore, folder: Path, meta: SnapshotMeta) -> None:
+        self._store = store
+        self._folder = folder
+        self._unfinished = unfinished(folder)
+        self._meta = meta
+        self._buffer = bytearray()
+        self._size = 0
+        self._crc = 0
+        self._renamed = False
+        self._closed = False
+        self._ended: RaftError | None = None  # why nothing can be written any more
+        self._fd: int | None = None
+        with self._giving_up_on_errors("begin"):
+            self._fd = _create(self._unfinished / STATE)
+
+    @property
+    def id(self) -> str:
+        return self._meta.id
+
+    def write(self, data: bytes) -> int:
+        self._check_open()
+        view = memoryview(data).cast("B")
+        if len(self._buffer) + len(view) < PIECE_BYTES:
+            self._buffer += view
+            return len(view)
+        with self._giving_up_on_errors("write"):
+            for start in range(0, len(view), PIECE_BYTES):
+                self._buffer += view[start : start + PIECE_BYTES]
+                if len(self._buffer) >= PIECE_BYTES:
+                    self._write_buffer()
+        return len(view)
+
+    def flush(self) -> None:
+        self._check_open()
+        with self._giving_up_on_errors("write"):
+            self._write_buffer()
+            assert self._fd is not None
+            sync_file(self._fd)
+
+    def read_back(self) -> BinaryIO:
+        self._check_open()
+        with self._giving_up_on_errors("write"):
+            self._write_buffer()
+        path = self._unfinished / STATE
+        return open_checked(open_file(path), Expected(str(path), self._size, self._crc, REMEDY))
+
+    def close(self) -> None:
+        if self._closed:
+            return
+        self._check_open()
+        with self._giving_up_on_errors("complete"):
+            self._write_buffer()
+            assert self._fd is not None
+            sync_file(self._fd)
+            self._close_file()
+            meta = replace(self._meta, size=self._size, lineage=self.lineage)
+            _write_new(self._unfinished / META, encode_meta(meta, self._crc))
+            sync_directory(self._unfinished)
+            os.rename(self._unfinished, self._folder)
+            self._renamed = True
+            self._make_name_durable()
+        self._closed = True
+        self._store.reap()
+
+    def _make_name_durable(self) -> None:
+        try:
+            sync_directory(self._folder.parent)
+        except OSError as error:
+            # Never StoreFullError: that it is not there is what nobody knows any more.
+            raise StorageError(
+                f"cannot complete the snapshot {self._folder}: {error}. It may or may not be there at the next start"
+            ) from error
+
+    def cancel(self) -> None:
+        if self._closed or self._ended is not None or self._store.is_foreign_process:
+            return
+        self._give_up(RaftError(f"the snapshot {self.id} was cancelled: begin another one"))
+
+    def __del__(self) -> None:
+        with suppress(OSError, AttributeError):
+            self._close_file()
+
+    def _check_open(self) -> None:
+        self._store.check_process()
+        if self._closed:
+            raise RaftError(f"the snapshot {self.id} is closed: it cannot be written to any more")
+        if self._ended is not None:
+            raise type(self._ended)(str(self._ended)) from self._ended
+
+    def _write_buffer(self) -> None:
+        data = bytes(self._buffer)
+        self._buffer.clear()
+        assert self._fd is not None
+        _write_all(self._fd, data)
+        self._crc = crc64(data, self._crc)
+        self._size += len(data)
+
+    @contextmanager
+    def _giving_up_on_errors(self, what: str) -> Iterator[None]:
+        try:
+            try:
+                yield
+            except OSError as error:
+                raise _disk_error(f"cannot {what} the snapshot {self._folder}", error) from error
+        except BaseException as error:  # an interrupt, too, may have left half a piece in the file
+            if not isinstance(error, RaftError):
+                self._give_up(StorageError(f"the snapshot {self.id} was not completed: {error!r}"))
+            else:
+                self._give_up(error)
+            raise
+
+    def _give_up(self, error: RaftError) -> None:
+        """Leave nothing behind, and above all no room taken on a full disk."""
+        self._ended = error
+        self._buffer.clear()
+        with suppress(OSError):
+            self._close_file()
+        if self._renamed:  # but perhaps not durably
+            with suppress(OSError):
+                os.rename(self._folder, self._unfinished)
+        shutil.rmtree(self._unfinished, ignore_errors=True)
+
+    def _close_file(self) -> None:
+        fd, self._fd = self._fd, None
+        if fd is not None:
+            os.close(fd)
+
+
+def _create(path: Path) -> int:
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+
+
+def _write_all(fd: int, data: bytes) -> None:
+    view = memoryview(data)
+    while view:
+        view = view[os.write(fd, view) :]
+
+
+def _write_new(path: Path, content: bytes) -> None:
+    fd = _create(path)
+    try:
+        _write_all(fd, content)
+        sync_file(fd)
+    finally:
+        os.close(fd)
+
+
+def _disk_error(failed: str, error: OSError) -> StorageError:
+    if error.errno in DISK_FULL:
+        return StoreFullError(f"{failed}: {error}. Nothing of it is kept: make room on the disk")
+    return StorageError(
+        f"{failed}: {error}. Nothing of it is kept. If the disk is failing, which the kernel's log "
+        f"would say, move this server to another one"
+    )

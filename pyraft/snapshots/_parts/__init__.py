@@ -1,1 +1,0 @@
-"""Parts of the snapshot stores, for those alone."""

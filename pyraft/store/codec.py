@@ -1,0 +1,240 @@
+"""msgpack as the log, snapshots and the wire have it: the same bytes and the same refusals on every server.
+
+Answers to commands as bytes: what sessions store, and what travels to clients.
+
+``[0, value]``, or ``[1, kind, text, value]`` for what the command raised.  The texts of the library's
+own errors are made by whoever reads them: servers of two versions must store the same bytes.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgpack
+
+from ..errors import (
+    CommandFailedError,
+    ConfigError,
+    ConflictError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    RaftError,
+    SessionEndedError,
+    StateFullError,
+)
+from .limits import check_limits
+from .nesting import Container, container_of, pack_nested, unpack_nested
+
+_FORMAT_DEPTH = 1024
+"""The deepest nesting of an entry or a result. It must not change: existing logs were applied with this limit,
+which is that of msgpack's C extension."""
+
+_IS_PURE_PYTHON = msgpack.Unpacker.__module__ == "msgpack.fallback"
+
+MOST_TEXT = 2000
+"""Characters of an exception's text that are kept."""
+
+
+def pack(value: Any) -> bytes:
+    """The bytes of ``value``.
+
+    Raises:
+        ConfigError: it has something that msgpack does not know, or is nested too deeply.
+    """
+    try:
+        try:
+            packed: bytes = msgpack.packb(value)
+        except (ValueError, RecursionError):  # Possibly too deep for this build of msgpack.
+            packed = pack_nested(value, partial(_encode, msgpack.Packer()), _FORMAT_DEPTH)
+    except (ValueError, TypeError, OverflowError, RecursionError) as error:
+        raise ConfigError(
+            f"it cannot be packed ({error}): use None, bool, int of 64 bits, float, str, bytes, list and dict"
+        ) from error
+    return packed
+
+
+def unpack(data: bytes) -> Any:
+    """The value that ``data`` holds, and nothing else.
+
+    Raises:
+        ConfigError: it is not one value of msgpack.
+    """
+    try:
+        # Pure-Python msgpack has no depth limit other than the interpreter's recursion limit.
+        if not (_IS_PURE_PYTHON and min(len(data), sys.getrecursionlimit()) > _FORMAT_DEPTH):
+            try:
+                return msgpack.unpackb(data, strict_map_key=False)
+            except (msgpack.StackError, RecursionError):
+                pass
+        return unpack_nested(data, _FORMAT_DEPTH)
+    except (ValueError, TypeError, OverflowError, RecursionError) as error:
+        raise ConfigError(f"these {len(data)} bytes are not one value of msgpack: {error}") from error
+
+
+def unpack_request(body: bytes) -> Any:
+    """Decode the body of a client's request, after checking that it is within the limits.
+
+    Raises:
+        ConfigError, CommandTooLargeError: The body is malformed or beyond the limits.
+    """
+    check_limits(body, "the request")
+    return unpack(body)
+
+
+def _encode(packer: msgpack.Packer, value: Any) -> bytes | Container:
+    if isinstance(value, list | tuple | dict) and not isinstance(value, msgpack.ExtType):
+        return container_of(value, packer)
+    packed: bytes = packer.pack(value)
+    return packed
+
+
+_VALUE = pack([0, None])[:2]
+
+OUT_OF_ORDER = "OutOfOrder"
+TOO_MANY_OPEN = "TooManyUnanswered"
+ANSWER_GONE = "AnswerGone"
+
+
+def pack_answer(value: Any) -> bytes:
+    """The stored answer of a command that returned ``value``."""
+    try:
+        return pack([0, value])
+    except ConfigError:
+        return pack([1, "ResultNotSendable", "", type(value).__name__[:MOST_TEXT]])
+
+
+def pack_refusal(error: BaseException) -> bytes:
+    """The stored answer of a command that raised ``error``."""
+    try:
+        packed = pack([1, *_fields_of(error)])
+        if isinstance(error, ConflictError):
+            unpack(packed)  # some keys can be packed, and nobody can read them
+        return packed
+    except Exception:
+        # A program raises our errors, too, with anything in them.  Without an answer it would be applied again.
+        return pack([1, *_fields_of_its_own(error)])
+
+
+def _fields_of(error: BaseException) -> list[Any]:
+    match error:
+        case ConflictError():
+            return ["ConflictError", "", error.found]
+        case StateFullError():
+            return ["StateFullError", "", error.what]
+        case SessionEndedError():
+            return ["SessionEndedError", "", error.session]
+        case CommandFailedError() if error.kind in _TEXTS:
+            return [error.kind, "", error.value]
+        case CommandFailedError():
+            return [_storable(error.kind), _storable(error.text), None]
+    return _fields_of_its_own(error)
+
+
+def _fields_of_its_own(error: BaseException) -> list[Any]:
+    kind = _storable(type(error).__name__)
+    # Without a text it would be taken for a refusal of ours of the same name, and sent again.
+    return [kind, _text_of(error) or (kind if kind in _TEXTS else ""), None]
+
+
+def refusal(kind: str, value: Any = None) -> CommandFailedError:
+    """A refusal of the library's own, by its name in ``_TEXTS``."""
+    return CommandFailedError(kind, _TEXTS[kind](value), value)
+
+
+def read_answer(data: bytes) -> Any:
+    """The value that a command returned.
+
+    Raises:
+        ConflictError, StateFullError, SessionEndedError, NotAppliedError, OutcomeUnknownError,
+        CommandFailedError: what it was refused with.
+        ConfigError: ``data`` is no stored answer.
+    """
+    try:
+        answer = unpack(data)
+    except ConfigError:
+        if not data.startswith(_VALUE):
+            raise
+        # It was packed, and nobody can read it: a dict has lists for keys, as tuples arrive.
+        raise refusal("ResultNotSendable", "dict") from None
+    match answer:
+        case [0, value]:
+            return value
+        case [1, str(kind), str(text), value]:
+            raise _error_of(kind, text, value)
+    raise ConfigError(f"these {len(data)} bytes are not the answer to a command")
+
+
+def was_not_admitted(answer: bytes) -> bool:
+    """Whether the session refused a command, and with it all behind it, so that this is no command's own answer."""
+    if answer[1:2] != b"\x01":
+        return False
+    _, kind, text, value = unpack(answer)
+    if kind == "SessionEndedError":
+        return type(value) is int  # else it is an exception of the program's own, of that name
+    return kind in (OUT_OF_ORDER, TOO_MANY_OPEN) and not text
+
+
+def _error_of(kind: str, text: str, value: Any) -> RaftError:
+    match kind, value:
+        case "ConflictError", dict():
+            return ConflictError(value)
+        case "SessionEndedError", int():
+            return SessionEndedError(value)
+        case "StateFullError", str():
+            return StateFullError(value)
+    make_text = _TEXTS.get(kind)
+    if make_text is None or text:
+        return CommandFailedError(kind, text, value)
+    if kind in (OUT_OF_ORDER, TOO_MANY_OPEN):
+        return NotAppliedError(make_text(value))
+    if kind == ANSWER_GONE:
+        return OutcomeUnknownError(make_text(value))
+    return CommandFailedError(kind, make_text(value), value)
+
+
+_TEXTS: dict[str, Callable[[Any], str]] = {
+    "BadCommand": lambda _: "the bytes are no command that this state machine knows, and nothing was changed",
+    "IsQuery": lambda _: (
+        "it is a @query, and was sent as a command; nothing was changed: use Client.call, or call it on the object "
+        "inside of Raft.read"
+    ),
+    "UnknownQuery": lambda _: "there is no such query with these arguments on the server that was asked",
+    "NotANumber": lambda _: "the key has another value than a whole number of 64 bits, or would get one",
+    "NeedsSession": lambda _: "keys are bound, and things are lent, to a session: send the command with one",
+    "WrongShelf": lambda slots: (
+        f"that name belongs to {'a queue' if slots == 0 else f'a lock that {slots} may have at a time'}: use another "
+        f"name, or the same number of slots everywhere"
+    ),
+    "ResultNotSendable": lambda name: (
+        f"the command was applied, but its result, of type {name}, cannot be sent: return None, bool, int, float, "
+        f"str, bytes, list or dict"
+    ),
+    "ResultTooLarge": lambda size: (
+        f"the command was applied, but its result of {size} bytes is too large to be kept for a repeated question: "
+        f"return less, and read the rest"
+    ),
+    OUT_OF_ORDER: lambda next: (
+        f"the session's next command is number {next}, and this one was not applied: send them in order"
+    ),
+    TOO_MANY_OPEN: lambda _: (
+        "the session has too many answers that its client has not confirmed, and the command was not applied: send "
+        "it again and say which answers have come"
+    ),
+    ANSWER_GONE: lambda _: (
+        "the command was applied before, and its answer dropped since the client said that it had come"
+    ),
+}
+
+
+def _text_of(error: BaseException) -> str:
+    try:
+        return _storable(str(error))
+    except Exception:
+        return ""  # its own __str__ fails
+
+
+def _storable(text: str) -> str:
+    return text[:MOST_TEXT].encode("utf-8", "replace").decode()

@@ -1,0 +1,49 @@
+"""What a server asks of any state machine, whether it has sessions around it or not."""
+
+from __future__ import annotations
+
+from ..fsm import FSM
+from . import commands
+from .codec import pack_refusal, refusal
+from .limits import check_limits
+from .replicated import Replicated, check_call, run_query
+from .sessions import Sessions
+from .store import Store
+
+
+def check_command(fsm: FSM, data: bytes) -> None:
+    """Look at a command before it gets into the log; of a state machine that cannot tell all are good.
+
+    Raises:
+        ConfigError, CommandTooLargeError: ``fsm`` would never take it.
+    """
+    inner = _inside(fsm)
+    if isinstance(inner, Store):
+        commands.check(data)
+    elif isinstance(inner, Replicated):
+        check_call(inner, data)
+
+
+def check_command_limits(fsm: FSM, data: bytes) -> None:
+    """Check only the limits of a command, without decoding it. Commands of a custom FSM are opaque and pass.
+
+    Raises:
+        ConfigError, CommandTooLargeError: The command is beyond the limits.
+    """
+    inner = _inside(fsm)
+    if isinstance(inner, Store):
+        commands.check_cost(data)
+    elif isinstance(inner, Replicated):
+        check_limits(data)
+
+
+def answer_query(fsm: FSM, question: bytes) -> bytes:
+    """The answer to a call of a ``@query``, for ``read_answer``.  On any thread."""
+    inner = _inside(fsm)
+    if isinstance(inner, Replicated):
+        return run_query(inner, question)
+    return pack_refusal(refusal("UnknownQuery"))
+
+
+def _inside(fsm: FSM) -> FSM:
+    return fsm.fsm if isinstance(fsm, Sessions) else fsm

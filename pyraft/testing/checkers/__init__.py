@@ -1,0 +1,1 @@
+"""Checkers that verify invariants while a simulated cluster runs."""

@@ -1,1 +1,0 @@
-"""Parts of the checks for state machines, stores and transports."""

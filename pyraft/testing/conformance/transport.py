@@ -1,0 +1,372 @@
+"""What every transport promises of the snapshots that it carries.
+
+What every transport promises of its end: callers wake up, threads go.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import BinaryIO, Generic, cast
+
+from ...configuration import Configuration, Server, Suffrage
+from ...errors import RaftError, TransportError
+from ...messages import (
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    InstallSnapshotRequest,
+    InstallSnapshotResponse,
+    RequestVoteRequest,
+)
+from ...transport.base import SnapshotSource
+from .transport_pair import (
+    _PATIENCE,
+    _SHORT,
+    T,
+    _Bytes,
+    _entries,
+    _eventually,
+    _expect_transport_error,
+    _Handler,
+    _Pair,
+    _pattern,
+    _raise,
+    _soon,
+    _Stream,
+)
+
+# ── snapshots ──
+
+
+class _Received:
+    """A handler that reads a snapshot to its end, and how that ended."""
+
+    def __init__(self, handler: _Handler, answer: InstallSnapshotResponse, max_bytes: int = 4096) -> None:
+        self.began = threading.Event()
+        self.go_on = threading.Event()
+        self.go_on.set()
+        self.outcome: SimpleQueue[tuple[InstallSnapshotRequest, bytes | Exception]] = SimpleQueue()
+        self._answer = answer
+        self._max_bytes = max_bytes
+        handler.on_snapshot = self._read
+
+    def _read(self, request: InstallSnapshotRequest, source: SnapshotSource) -> InstallSnapshotResponse:
+        self.began.set()
+        data = bytearray()
+        try:
+            while piece := source.read(self._max_bytes):
+                data += piece
+                self.go_on.wait(_PATIENCE)
+        except Exception as error:
+            self.outcome.put((request, error))
+            raise
+        self.outcome.put((request, bytes(data)))
+        return self._answer
+
+    def result(self) -> tuple[InstallSnapshotRequest, bytes | Exception]:
+        try:
+            return self.outcome.get(timeout=_PATIENCE)
+        except Empty:
+            raise AssertionError(
+                f"the peer's handler did not come to an end within {_PATIENCE:g} s"
+            ) from None
+
+    def expect_broken(self, when: str) -> None:
+        _, outcome = self.result()
+        assert not isinstance(outcome, bytes), f"{len(outcome)} bytes taken for a complete snapshot {when}"
+        assert isinstance(outcome, TransportError), f"read() raised {outcome!r} {when}"
+
+
+class _Sending:
+    """``install_snapshot`` on a thread of its own."""
+
+    def __init__(self, pair: _Pair, size: int, source: _Bytes | None = None, timeout: float = 600.0) -> None:
+        self.request = _snapshot(pair, size)
+        self.is_over = False
+        self.source = source or _Bytes(size)
+        pair.sources.append(self.source)
+        self._call = _Later(
+            lambda: pair.a.install_snapshot(
+                pair.peer, self.request, cast("BinaryIO", self.source), timeout, lambda: self.is_over
+            )
+        )
+
+    def result(self) -> InstallSnapshotResponse:
+        return self._call.result()
+
+    def expect_error(self, when: str) -> TransportError:
+        return _expect_transport_error(self.result, f"install_snapshot {when}")
+
+
+_ENDLESS = 2**50
+
+
+def _snapshot(pair: _Pair, size: int) -> InstallSnapshotRequest:
+    servers = (Server("a", "1.1.1.1:1"), Server("b", "1.1.1.1:2", Suffrage.NONVOTER))
+    return InstallSnapshotRequest(pair.header, 7, 42, 6, Configuration(servers), 17, size)
+
+
+def _installed(pair: _Pair) -> InstallSnapshotResponse:
+    return InstallSnapshotResponse(pair.reply_header, 7, True)
+
+
+def a_snapshot_arrives_as_it_was_sent(pair: _Pair) -> None:
+    """install_snapshot() brings every byte, in order, in any pieces, and returns the handler's answer."""
+    handler = pair.serve(None)
+    for size, max_bytes in ((5 * 1024 * 1024 + 3, 1000), (1_000_000, 10**7), (1, 1), (0, 4096)):
+        received = _Received(handler, _installed(pair), max_bytes)
+        sending = _Sending(pair, size)
+        request, data = received.result()
+        assert request == sending.request, f"the request {sending.request} arrived as {request}"
+        assert isinstance(data, bytes), f"a snapshot of {size} bytes ended in {data!r}"
+        assert data == _pattern(0, size), f"{size} bytes arrived as {len(data)} bytes, or as others"
+        answer = sending.result()
+        assert answer == _installed(pair), f"the answer {_installed(pair)} arrived as {answer}"
+
+
+def a_snapshot_that_is_refused_says_why(pair: _Pair) -> None:
+    """A RaftError that receive_snapshot() returns or raises reaches the sender, with its text."""
+    handler = pair.serve(None)
+    handler.on_snapshot = lambda request, source: RaftError("boom 42")
+    for size in (100, _ENDLESS):
+        error = _Sending(pair, size).expect_error("that was refused")
+        assert "boom 42" in str(error), f"the text of the error is lost: {error}"
+    handler.on_snapshot = lambda request, source: _raise(RaftError(f"boom {len(source.read(100))}"))
+    error = _Sending(pair, _ENDLESS).expect_error("that was refused in the middle")
+    assert "boom 100" in str(error), f"the text of the error is lost: {error}"
+
+
+def a_snapshot_may_be_answered_without_reading_it(pair: _Pair) -> None:
+    """The sender gets an answer that is given before the last byte, and stops sending."""
+    handler = pair.serve(None)
+    answer = InstallSnapshotResponse(pair.reply_header, 9, False)
+    handler.on_snapshot = lambda request, source: answer
+    assert _Sending(pair, _ENDLESS).result() == answer
+
+    def read_some(request: InstallSnapshotRequest, source: SnapshotSource) -> InstallSnapshotResponse:
+        source.read(100_000)
+        return answer
+
+    handler.on_snapshot = read_some
+    assert _Sending(pair, _ENDLESS).result() == answer
+
+
+def a_broken_source_is_no_snapshot(pair: _Pair) -> None:
+    """A source that raises or ends early fails on both sides: the handler never sees a complete snapshot."""
+    handler = pair.serve(None)
+    for end_at in (0, 300_000):
+        for error in (OSError("disk 42"), None):
+            received = _Received(handler, _installed(pair))
+            sending = _Sending(pair, 300_001, _Bytes(300_001, end_at, error))
+            failure = sending.expect_error(f"whose source ended with {error!r}")
+            if error is not None:
+                assert failure.__cause__ is error, f"the source's error is not the cause of {failure!r}"
+            if received.began.wait(_SHORT):
+                received.expect_broken(f"after its source ended with {error!r} at {end_at}")
+
+
+def a_peer_that_reads_nothing_holds_a_snapshot_back(pair: _Pair) -> None:
+    """What the peer does not read stays with the sender, which fails once nothing has moved for its timeout."""
+    handler = pair.serve(None)
+    received = _Received(handler, _installed(pair))
+    received.go_on.clear()
+    began = time.monotonic()
+    sending = _Sending(pair, _ENDLESS, timeout=_SHORT)
+    sending.expect_error("to a peer that reads nothing")
+    assert time.monotonic() - began >= _SHORT, "it failed before its timeout"
+    ahead = sending.source.position
+    assert ahead <= 64 * 1024 * 1024, f"{ahead} bytes were sent to a peer that reads nothing"
+    received.go_on.set()
+    if received.began.wait(_SHORT):  # on a busy machine the sender may have given up before
+        received.expect_broken("after the sender had given up")
+
+
+def a_snapshot_delays_no_other(pair: _Pair) -> None:
+    """Votes, heartbeats and entries get through while a snapshot is on its way."""
+    handler = pair.serve(
+        lambda request: (
+            pair.appended(request) if isinstance(request, AppendEntriesRequest) else pair.granted()
+        )
+    )
+    received = _Received(handler, _installed(pair))
+    received.go_on.clear()
+    sending = _Sending(pair, _ENDLESS)
+    assert received.began.wait(_PATIENCE), "the snapshot never reached the peer's handler"
+    for request in (AppendEntriesRequest(pair.header, 7), pair.append(1, _entries(1))):
+        answer = _soon(lambda request=request: pair.a.call(pair.peer, request, _PATIENCE))  # type: ignore[misc]
+        assert answer == pair.appended(request)
+    assert pair.vote() == pair.granted()
+    sending.is_over = True
+    sending.expect_error("that is over")
+    received.go_on.set()
+
+
+def a_snapshot_that_is_over_ends_soon(pair: _Pair) -> None:
+    """Once is_over() is True install_snapshot() raises, whatever it waits for, and the handler learns of it."""
+    handler = pair.serve(None)
+    for size in (_ENDLESS, 100):  # waiting for room; waiting for the answer
+        received = _Received(handler, _installed(pair), 50)
+        received.go_on.clear()
+        sending = _Sending(pair, size)
+        assert received.began.wait(_PATIENCE), "the snapshot never reached the peer's handler"
+        sending.is_over = True
+        sending.expect_error("that is over")
+        received.go_on.set()
+        if size == _ENDLESS:
+            received.expect_broken("after the sender had given up")
+
+
+def close_ends_snapshots(pair: _Pair) -> None:
+    """close(), on either side, ends a snapshot that is on its way, on both sides, and its threads."""
+    handler = pair.serve(None)
+    received = _Received(handler, _installed(pair))
+    sending = _Sending(pair, _ENDLESS)
+    assert received.began.wait(_PATIENCE), "the snapshot never reached the peer's handler"
+    _soon(pair.b.close)
+    sending.expect_error("to a peer that closed")
+    received.expect_broken("after close()")
+    _soon(pair.a.close)
+    _Sending(pair, 100).expect_error("after close()")
+    _eventually(lambda: not pair.threads_left(), f"threads are left after close(): {pair.threads_left()}")
+
+
+def closing_the_sender_ends_snapshots(pair: _Pair) -> None:
+    """close() of the sender's transport ends install_snapshot() at once, and the handler learns of it."""
+    handler = pair.serve(None)
+    received = _Received(handler, _installed(pair))
+    sending = _Sending(pair, _ENDLESS)
+    assert received.began.wait(_PATIENCE), "the snapshot never reached the peer's handler"
+    _soon(pair.a.close)
+    sending.expect_error("when its transport closed")
+    received.expect_broken("after the sender had closed")
+
+
+class _Later(Generic[T]):
+    """A call on a thread of its own."""
+
+    def __init__(self, function: Callable[[], T]) -> None:
+        self._done: SimpleQueue[T | BaseException] = SimpleQueue()
+        self._function = function
+        threading.Thread(target=self._run, daemon=True, name="check-transport").start()
+
+    def _run(self) -> None:
+        try:
+            self._done.put(self._function())
+        except BaseException as error:
+            self._done.put(error)
+
+    def result(self) -> T:
+        try:
+            outcome = self._done.get(timeout=_PATIENCE)
+        except Empty:
+            raise AssertionError(f"a call was still waiting after {_PATIENCE:g} s") from None
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
+
+SNAPSHOT_PROMISES: tuple[Callable[[_Pair], None], ...] = (
+    a_snapshot_arrives_as_it_was_sent,
+    a_snapshot_that_is_refused_says_why,
+    a_snapshot_may_be_answered_without_reading_it,
+    a_broken_source_is_no_snapshot,
+    a_peer_that_reads_nothing_holds_a_snapshot_back,
+    a_snapshot_delays_no_other,
+    a_snapshot_that_is_over_ends_soon,
+    close_ends_snapshots,
+    closing_the_sender_ends_snapshots,
+)
+"""For transports that send snapshots at all: those that override ``install_snapshot``."""
+
+
+def a_peer_that_closes_breaks_its_pipelines(pair: _Pair) -> None:
+    """on_error is called once when the peer goes away; then send() raises TransportError."""
+    handler = pair.serve(pair.appended)
+    stream = _Stream(pair)
+    stream.send(pair.append(1))
+    assert isinstance(stream.next("the answer"), AppendEntriesResponse)
+    handler.next("the request")
+    _soon(pair.b.close)
+    # Idle streams of some transports learn of it only when they send.
+    with suppress(TransportError):
+        stream.send(pair.append(2))
+    stream.expect_error("when the peer closed")
+    stream.expect_nothing("after on_error")
+    _expect_transport_error(lambda: stream.send(pair.append(3)), "send() on a broken pipeline")
+
+
+def a_closed_pipeline_is_closed(pair: _Pair) -> None:
+    """AppendPipeline.close() may be called twice; then send() raises TransportError; a new one works."""
+    pair.serve(pair.appended)
+    stream = _Stream(pair)
+    stream.send(pair.append(1))
+    stream.next("the answer")
+    _soon(stream.pipeline.close)
+    _soon(stream.pipeline.close)
+    _expect_transport_error(lambda: stream.send(pair.append(2)), "send() on a closed pipeline")
+    again = _Stream(pair)
+    again.send(pair.append(3))
+    answer = again.next("the answer on a new pipeline")
+    assert answer == pair.appended(pair.append(3)), f"{answer} on a new pipeline"
+
+
+def close_wakes_callers(pair: _Pair) -> None:
+    """close() fails the calls in flight with TransportError at once, long before their deadlines."""
+    handler = pair.serve(None)
+    waiting = [_Later(lambda: pair.a.call(pair.peer, pair.vote_request(), 600.0)) for _ in range(3)]
+    for _ in waiting:
+        handler.next("the request")
+    _soon(pair.a.close)
+    for one in waiting:
+        _expect_transport_error(one.result, "a call in flight when its transport closed")
+
+
+def close_breaks_pipelines(pair: _Pair) -> None:
+    """close() breaks the transport's own pipelines."""
+    handler = pair.serve(None)
+    stream = _Stream(pair)
+    stream.send(pair.append(1))
+    handler.next("the request")
+    _soon(pair.a.close)
+    stream.expect_error("when its own transport closed")
+    _expect_transport_error(lambda: stream.send(pair.append(2)), "send() after its transport was closed")
+
+
+def a_closed_transport_says_so(pair: _Pair) -> None:
+    """close() may be called twice, and before serve(); then call() and pipeline() raise TransportError."""
+    for _ in range(2):
+        _soon(pair.a.close)
+    _expect_transport_error(lambda: pair.vote(1.0), "call() after close()")
+    _expect_transport_error(
+        lambda: pair.a.pipeline(pair.peer, lambda reply: None, lambda error: None), "pipeline() after close()"
+    )
+
+
+def a_forgotten_peer_can_be_called_again(pair: _Pair) -> None:
+    """forget() frees what was kept for a peer, known or not; a later call connects again."""
+    pair.serve(lambda request: pair.granted())
+    _soon(lambda: pair.a.forget(pair.peer))
+    assert pair.vote() == pair.granted()
+    _soon(lambda: pair.a.forget(pair.peer))
+    _soon(lambda: pair.a.forget(Server("c", "127.0.0.1:1")))
+    assert pair.vote() == pair.granted()
+
+
+def close_ends_every_thread(pair: _Pair) -> None:
+    """After close() no thread is left that was not there before, whatever was going on."""
+    handler = pair.serve(lambda request: pair.granted() if isinstance(request, RequestVoteRequest) else None)
+    pair.vote()
+    streams = [_Stream(pair) for _ in range(2)]
+    for stream in streams:
+        stream.send(pair.append(1, _entries(1)))
+    caller = _Later(lambda: pair.a.call(pair.peer, pair.append(1, _entries(1)), _PATIENCE))
+    handler.next("a request")
+    _soon(pair.a.close)
+    _soon(pair.b.close)
+    with suppress(Exception):
+        caller.result()
+
+    _eventually(lambda: not pair.threads_left(), f"threads are left after close(): {pair.threads_left()}")

@@ -1,0 +1,145 @@
+"""Faults for what the others seldom bring about: crowds of readers, servers that hear nobody, short moments."""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING
+
+from ...messages import AnyRequest, TimeoutNowRequest
+from ..checkers.futures import Kind
+from ..checkers.state import window_of
+from ..harness.calls import Question, ask, spawn_sender
+from .base import Fault, any_server
+from .membership import Reads
+from .network import links_between
+from .replication import LateEntries
+from .targeted import Adversary, Plot, _next_leader, _others, _term
+
+if TYPE_CHECKING:
+    from ..cluster import SimCluster, SimServer
+
+
+_HANDS_OVER_WITHIN = 4.0  # virtual seconds
+
+
+class Crowd(Reads):
+    """Many read at once while the answers of the leader take long, and writes go on."""
+
+    name = "crowd"
+    most = 8
+    paces = (0.003, 0.01, 0.02)
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        super().begin(cluster, rng)
+        self._slow: list[tuple[str, str]] = []
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        leader, seconds = any_server(cluster, rng), rng.choice([0.01, 0.05])
+        self._slow = [(leader.address, other.address) for other in _others(cluster, leader)]
+        for src, dst in self._slow:
+            cluster.network.slow(src, dst, seconds)
+        super().strike(cluster, rng)
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        super().relent(cluster, rng)
+        for src, dst in self._slow:
+            cluster.network.slow(src, dst, 0.0)
+
+
+class Deaf(Fault):
+    """A server of any role speaks, and hears nobody."""
+
+    name = "deaf"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        server = any_server(cluster, rng)
+        cluster.scheduler.note("deaf", server.id)
+        cluster.network.cut(self, links_between(cluster, cluster.servers.values(), [server]))
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        cluster.network.mend(self)
+
+
+class CrashAfterSnapshot(Adversary):
+    """A server that lags gets a snapshot, and dies as soon as that is durable: its old log is still there."""
+
+    name = "crash after snapshot"
+
+    def act(self, plot: Plot, rng: random.Random) -> None:
+        leader = _next_leader(plot)
+        peer = rng.choice(_others(plot.cluster, leader))
+        sender = f"-repl-{peer.id}"
+        plot.hold(lambda task: task.group is leader.group and sender in task.name)
+        plot.wait(lambda: self._lags(peer, leader), 0.5)
+        spawn_sender(plot.cluster, leader, peer)
+        if plot.wait(lambda: peer.disk.closing, 1.0, look_every=1e-5):
+            plot.wait(lambda: not peer.disk.closing, 1.0, look_every=1e-5)
+            plot.pause(rng.choice([0.0, 0.0005, 0.001]))
+            plot.note("dies behind a snapshot", peer.id)
+            plot.crash(peer, power_loss=rng.random() < 0.5)
+        plot.release()
+        plot.pause(rng.choice([0.05, 0.5]))
+        plot.revive(peer)
+        plot.pause(rng.choice([0.1, 0.5]))
+
+    @staticmethod
+    def _lags(peer: SimServer, leader: SimServer) -> bool:
+        if peer.raft is None or leader.raft is None:
+            return False
+        return bool(leader.raft.applied_index > peer.disk.last_index + 2)
+
+
+class CrashBetweenSteps(Adversary):
+    """A server dies between two durable steps that belong together, mostly where no run of this one has stopped yet."""
+
+    name = "crash between steps"
+
+    def act(self, plot: Plot, rng: random.Random) -> None:
+        cluster, is_eager = plot.cluster, rng.random() < 0.2
+        victim = plot.wait(lambda: self._that_stands_between(cluster, is_eager), 1.0)
+        if victim is None:
+            return
+        plot.note("dies between two steps", victim.id)
+        plot.crash(victim, power_loss=rng.random() < 0.5)
+        plot.pause(rng.choice([0.0, 0.05, 0.5]))
+        plot.revive(victim)
+        plot.pause(rng.choice([0.05, 0.3]))
+
+    @staticmethod
+    def _that_stands_between(cluster: SimCluster, is_eager: bool) -> SimServer | None:
+        """A server whose disk writes the second step; where that was hit before, only if ``is_eager``."""
+        judge = cluster.judge
+        for server in cluster.servers.values():
+            if server.is_up and (server.disk.in_flight is not None or server.disk.closing):
+                window = window_of(server, judge.seen(server.id))
+                if window is not None and (is_eager or window not in judge.coverage):
+                    return server
+        return None
+
+
+class LateOrders(LateEntries):
+    """An order to stand arrives once more, when the leader that gave it leads a later term."""
+
+    name = "late orders"
+
+    def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
+        """As ``NetworkWatcher``."""
+        if isinstance(request, TimeoutNowRequest):
+            self._sent.append((src, dst, request))
+            del self._sent[: -self._KEPT]
+
+    def act(self, plot: Plot, rng: random.Random) -> None:
+        cluster, leader = plot.cluster, _next_leader(plot)
+        term = _term(leader)
+        for src, dst, order in self._sent:
+            if src == leader.address and order.term < term:
+                cluster.network.deliver_again(src, dst, order, rng.expovariate(1.0) * 0.05)
+        plot.pause(rng.choice([0.05, 0.5]))
+        given = [src for src, _, order in self._sent]
+        back = [one for one in _others(cluster, leader) if one.address in given]
+        target = rng.choice(back or _others(cluster, leader))
+        question: Question = lambda raft: raft.leadership_transfer(target.id)  # noqa: E731
+        ask(cluster, leader, Kind.TRANSFER, question, _HANDS_OVER_WITHIN, target.id)
+
+
+BLIND_SPOTS: tuple[type[Fault], ...] = (Crowd, Deaf, CrashAfterSnapshot)

@@ -1,0 +1,134 @@
+"""What is asked of a leader in an episode.  Each deed returns at once, with the server that it is most about."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import TYPE_CHECKING
+
+from ...checkers.futures import Kind
+from ..membership import forces_change
+from .stage import Stage
+
+if TYPE_CHECKING:
+    from ...cluster import SimServer
+
+Deed = Callable[[Stage, "SimServer", Random], "SimServer"]
+
+_ONE_MORE = {1: 1.0, 2: 0.8, 3: 0.55, 4: 0.25}  # the probability, by how many voters there are
+_MOST_SERVERS = 7
+_TIMEOUTS = 3  # election timeouts that a question is given
+
+
+def change_members(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+    """One more voter or one less, so that there are two to five mostly: with an even number every vote counts."""
+    voters = len(stage.voters())
+    if rng.random() < _ONE_MORE.get(voters, 0.0):
+        return _add(stage, leader, rng)
+    return _take_vote(stage, leader, rng)
+
+
+def _add(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+    cluster, members = stage.cluster, stage.cluster.judge.members
+    others = [one for one in cluster.servers.values() if not members.is_voter(one.id)]
+    server = empty_server(stage) if not others or rng.random() < 0.3 else None
+    server = server or rng.choice(others or stage.voters())
+    if not server.is_serving:
+        cluster.revive(server)
+    id, address, seconds = server.id, server.address, rng.choice([None, _patience(stage)])
+    if members.find(id) is None and rng.random() < 0.15:
+        stage.ask(leader, Kind.CHANGE, lambda raft: raft.add_nonvoter(id, address, timeout=seconds))
+    else:
+        add_voter(stage, leader, server, seconds)
+    return server
+
+
+def add_voter(stage: Stage, leader: SimServer, server: SimServer, seconds: float | None = None) -> None:
+    """Give it ``seconds`` to catch up; None: as long as it answers."""
+    stage.ask(leader, Kind.CHANGE, lambda raft: raft.add_voter(server.id, server.address, timeout=seconds))
+
+
+def empty_server(stage: Stage) -> SimServer | None:
+    """One on whom nobody counts, with a new disk; or a new one, while there are few."""
+    cluster = stage.cluster
+    for server in cluster.servers.values():
+        if cluster.judge.roster.is_forgotten(server.id):
+            cluster.renew(server)
+            return server
+    return stage.add_server() if len(cluster.servers) < _MOST_SERVERS else None
+
+
+def _take_vote(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+    server = leader if rng.random() < 0.3 else rng.choice(stage.voters())
+    id, seconds = server.id, rng.choice([None, _patience(stage)])
+    force = forces_change(stage.cluster)
+    if rng.random() < 0.6:
+        stage.ask(leader, Kind.CHANGE, lambda raft: raft.remove_server(id, timeout=seconds, force=force))
+    else:
+        stage.ask(leader, Kind.CHANGE, lambda raft: raft.demote_voter(id, timeout=seconds, force=force))
+    return server
+
+
+def hand_over(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+    """To any member, also one who may not lead."""
+    target = rng.choice(stage.followers(leader) or [leader])
+    stage.ask(leader, Kind.TRANSFER, lambda raft: raft.leadership_transfer(target.id), target.id)
+    return target
+
+
+def submit(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+    """Commands."""
+    stage.command(leader, rng.choice([1, 3, 12]))
+    return _any_member(stage, leader, rng)
+
+
+def take_snapshot(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+    """On any member."""
+    server = _any_member(stage, leader, rng)
+    ask_for_snapshot(stage, server)
+    return server
+
+
+def ask_for_snapshot(stage: Stage, server: SimServer) -> None:
+    """Of all that it has applied."""
+    stage.ask(server, Kind.SNAPSHOT, lambda raft: raft.snapshot())
+
+
+def read(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+    """On any member, and the leader is asked whether it still is one."""
+    server = _any_member(stage, leader, rng)
+    ask_for_present(stage, server)
+    ask_for_present(stage, leader)
+    return server
+
+
+def ask_for_present(stage: Stage, server: SimServer) -> None:
+    """What a server that has missed something must not answer by what it believes."""
+    stage.ask(server, Kind.READ, lambda raft: raft.read_index(_patience(stage)))
+    stage.ask(server, Kind.VERIFY, lambda raft: raft.verify_leader())
+
+
+def ask_for_no_change(stage: Stage, server: SimServer, rng: Random) -> None:
+    """That a voter be a voter, by what the server believes."""
+    voters = stage.cluster.judge.seen(server.id).disk.members.voters
+    if voters:
+        one = rng.choice(voters)
+        stage.ask(
+            server, Kind.CHANGE, lambda raft: raft.add_voter(one.id, one.address, timeout=_patience(stage))
+        )
+
+
+def _any_member(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+    return rng.choice([leader, *stage.followers(leader)])
+
+
+def _patience(stage: Stage) -> float:
+    return _TIMEOUTS * stage.cluster.config.election_timeout
+
+
+_WEIGHTS: dict[Deed, int] = {change_members: 12, hand_over: 3, submit: 2, take_snapshot: 1, read: 1}
+
+
+def draw_deed(rng: Random) -> Deed:
+    """Mostly a change of members, for it has the most ways to end."""
+    return rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]

@@ -1,0 +1,114 @@
+"""Servers that come with a log which is not the cluster's, and operators who add them."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ...configuration import Configuration, Server, encode_configuration
+from ...core.rules.election import Ballot
+from ...core.state.node_state import BALLOT_KEY, encode_ballot
+from ...log import Log, LogType
+from ..checkers.futures import Kind
+from ..harness.calls import ask
+from .base import Fault
+from .membership import _any_target
+
+if TYPE_CHECKING:
+    from ..cluster import SimCluster, SimServer
+
+_FEWEST_ENTRIES = 4
+_PATIENCE = 4.0  # virtual seconds that an operator waits for an answer
+
+
+class _ForeignLog(Fault):
+    """A new server comes with such a log, is added, refused, and gets an empty disk in the end."""
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        self._stranger: SimServer | None = None
+        self._is_there = False
+        self._asking = 0  # operators who may yet have it added
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        committed = cluster.judge.committed
+        if self._is_there or len(committed) <= _FEWEST_ENTRIES or not _is_whole(committed):
+            return
+        if self._stranger is None:
+            self._stranger = cluster.add_server()
+        server = self._stranger
+        if self._asking or not cluster.judge.roster.is_forgotten(server.id):
+            return  # it has got an empty disk and joined: the cluster counts on what it holds
+        logs = self.log_for(server, committed[1 : rng.randint(_FEWEST_ENTRIES, len(committed) - 1) + 1], rng)
+        if logs is None:
+            return
+        self._is_there = True
+        self._asking += 1
+        cluster.start_with(server, logs, [(BALLOT_KEY, encode_ballot(Ballot(logs[-1].term)))])
+        cluster.askers.append(
+            cluster.scheduler.spawn(f"{self.name}-{server.incarnation}", partial(self._add, cluster, rng))
+        )
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        if self._is_there and self._stranger is not None and not self._stranger.is_frozen:
+            self._is_there = False
+            cluster.renew(self._stranger)
+
+    def _add(self, cluster: SimCluster, rng: random.Random) -> None:
+        server = self._stranger
+        assert server is not None
+        add = rng.choice(["add_voter", "add_nonvoter"])
+        ask(
+            cluster,
+            _any_target(cluster, rng),
+            Kind.CHANGE,
+            lambda raft: getattr(raft, add)(server.id, server.address, timeout=_PATIENCE / 2),
+            _PATIENCE,
+        )
+        self._asking -= 1
+
+    def log_for(self, server: SimServer, committed: list[Log], rng: random.Random) -> list[Log] | None:
+        """What is on its disk, made of the first entries of ours; None if that cannot be done."""
+        raise NotImplementedError
+
+
+class OtherClustersDisk(_ForeignLog):
+    """A server was tried alone: its log has the same indexes and terms, and is another one from the start."""
+
+    name = "other cluster's disk"
+
+    def log_for(self, server: SimServer, committed: list[Log], rng: random.Random) -> list[Log] | None:
+        # The other one is gone, so that nobody takes this server for a leader, or reads there.
+        members = Configuration((Server(server.id, server.address), Server("gone", "gone:7000")))
+        first = Log(1, committed[0].term, LogType.CONFIGURATION, encode_configuration(members))
+        return [
+            first,
+            *(log if log.type is not LogType.CONFIGURATION else _barrier(log) for log in committed[1:]),
+        ]
+
+
+class DifferingEntry(_ForeignLog):
+    """A bit of an old entry differs, and its checksum on the disk fits."""
+
+    name = "differing entry"
+
+    def log_for(self, server: SimServer, committed: list[Log], rng: random.Random) -> list[Log] | None:
+        # Up to a power of two, where every log remembers its checksum even when its entries are gone.
+        end = 1 << len(committed).bit_length() - 1
+        commands = [log for log in committed[:end] if log.type is LogType.COMMAND and log.data]
+        if not commands:
+            return None
+        old = rng.choice(commands)
+        data = bytearray(old.data)
+        data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
+        flipped = Log(old.index, old.term, old.type, bytes(data), old.extensions, old.appended_at)
+        return [flipped if log is old else log for log in committed]
+
+
+def _barrier(log: Log) -> Log:
+    return Log(log.index, log.term, LogType.BARRIER)
+
+
+def _is_whole(committed: list[Log]) -> bool:
+    """Whether every entry is there: a state from outside leaves a gap."""
+    return committed[-1].index == len(committed) - 1

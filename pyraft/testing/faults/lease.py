@@ -1,0 +1,203 @@
+"""Faults for leaders that answer reads by their lease: another is elected as early as can be, and the old one is asked.
+
+Each goes one way round a promise of the voters: by a restart, a machine that sleeps, a server that stands by itself, or
+one that was told to stand long ago.
+"""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ...core.state.node_state import RaftState
+from ..checkers.futures import Kind
+from ..harness.calls import ask
+from .election import AskNewLeader, _ask_all, _drop, _hand_over, _has_begun
+from .membership import _campaign
+from .network import links_between
+from .targeted import Adversary, Plot, _next_leader, _others, _term, leads
+
+if TYPE_CHECKING:
+    from ..cluster import SimCluster, SimServer
+    from ..sim.tasks import SimTask
+
+_PATIENCE = 4.0  # virtual seconds
+
+
+class LeaseTrap(Adversary):
+    """What they have in common."""
+
+    def repair(self, cluster: SimCluster) -> None:
+        for server in cluster.servers.values():
+            cluster.thaw(server)
+
+    def ask_once_replaced(self, plot: Plot, old: SimServer, others: list[SimServer], seconds: float) -> None:
+        """Ask the old leader as soon as another one has committed something."""
+        term = _term(old)
+        plot.note("waits for another leader", self.name, old.id)
+        plot.wait(lambda: any([_has_begun(one, term) for one in others]), seconds, look_every=1e-4)
+        if leads(old):
+            _ask_all(plot.cluster, old, self.name, 2)
+        plot.pause(0.05)
+
+
+class RestartedVoters(LeaseTrap):
+    """Voters restart right after they heard their leader, and one of them is asked to stand."""
+
+    name = "restarted voters"
+
+    def act(self, plot: Plot, rng: random.Random) -> None:
+        cluster, old = plot.cluster, _next_leader(plot)
+        others = _others(cluster, old)
+        plot.cut_off(old)
+        for voter in others:
+            plot.crash(voter)
+        plot.revive(*others)
+        plot.wait(lambda: all([voter.is_serving for voter in others]), 0.5, look_every=1e-4)
+        _let_stand(cluster, max(others, key=lambda one: one.disk.last_index), self.name)
+        self.ask_once_replaced(plot, old, others, cluster.config.heartbeat_timeout)
+        plot.mend()
+        plot.pause(rng.choice([0.1, 1.0]))
+
+
+class StandsByItself(LeaseTrap):
+    """A server that has just heard its leader is asked to stand, and those who have missed it vote for it."""
+
+    name = "stands by itself"
+
+    def act(self, plot: Plot, rng: random.Random) -> None:
+        cluster, old = plot.cluster, _next_leader(plot)
+        others = rng.sample(_others(cluster, old), len(cluster.servers) - 1)
+        _leave_alone(plot, old, *others[: len(others) // 2])
+        if leads(old):
+            plot.cut_off(old)
+            _let_stand(cluster, others[-1], self.name)
+            self.ask_once_replaced(plot, old, others, cluster.config.heartbeat_timeout)
+        plot.mend()
+        plot.pause(rng.choice([0.1, 1.0]))
+
+
+class SleepingLeader(LeaseTrap):
+    """The leader's machine sleeps until another one leads: its clock has stood still, and readers wake first."""
+
+    name = "sleeping leader"
+
+    def act(self, plot: Plot, rng: random.Random) -> None:
+        cluster, old = plot.cluster, _next_leader(plot)
+        if old.is_frozen or not leads(old):
+            return
+        term, others = _term(old), _others(cluster, old)
+        cluster.freeze(old)
+        plot.wait(lambda: any([_has_begun(one, term) for one in others]), 10.0)
+        plot.note("waits for another leader", self.name, old.id)
+        _ask_all(cluster, old, self.name, 2)
+        plot.pause(0.001)
+        if old.is_frozen:
+            old.clock.sleep(old.frozen_clock)  # since then, for others may have woken it for a moment
+            cluster.thaw(old)
+        plot.pause(rng.choice([0.05, 0.5]))
+
+
+class StuckLeader(LeaseTrap):
+    """The leader's main thread stands still, as in a write, and only a minority hears it; readers go on asking it."""
+
+    name = "stuck leader"
+
+    def act(self, plot: Plot, rng: random.Random) -> None:
+        cluster, old = plot.cluster, _next_leader(plot)
+        others = rng.sample(_others(cluster, old), len(cluster.servers) - 1)
+        few = (len(others) - 1) // 2
+        plot.cut_off(old, *others[:few])
+        plot.hold(lambda task: task.group is old.group and task.name.endswith("-main"))
+        self.ask_once_replaced(plot, old, others[few:], 5 * cluster.config.election_timeout)
+        plot.release()
+        plot.mend()
+        plot.pause(rng.choice([0.1, 1.0]))
+
+
+class AskPromisedLeader(AskNewLeader):
+    """A new leader is asked when voters have promised, and may not have what they acknowledged to the one before."""
+
+    name = "ask promised leader"
+
+    def await_moment(self, plot: Plot, new: SimServer) -> None:
+        plot.wait(
+            lambda: any([one.promised_until > 0 for one in new.sessions.values()]), 0.1, look_every=1e-5
+        )
+
+
+class HeldReaders(AskNewLeader):
+    """Who asks a new leader is held between two of its looks, while the leader commits for the first time."""
+
+    name = "held readers"
+
+    def await_moment(self, plot: Plot, new: SimServer) -> None:
+        scheduler = plot.cluster.scheduler
+        rng = scheduler.fresh_random(self.name)
+
+        def draw() -> float:
+            return rng.choice([0.005, 0.02, 0.04]) if scheduler.current.name.startswith("user-") else 0.0
+
+        new.clock.held_after_read = draw
+
+    def repair(self, cluster: SimCluster) -> None:
+        super().repair(cluster)
+        for server in cluster.servers.values():
+            server.clock.held_after_read = None
+
+
+class LateTransfer(LeaseTrap):
+    """Who is to lead next is told so when the leader has given that up, and is cut off."""
+
+    name = "late transfer"
+
+    def act(self, plot: Plot, rng: random.Random) -> None:
+        cluster, old = plot.cluster, _next_leader(plot)
+        others, group = _others(cluster, old), old.group
+        target = rng.choice(others)
+        question = partial(_hand_over, target=target.id)
+        asked = partial(ask, cluster, old, Kind.TRANSFER, question, _PATIENCE, target.id)
+        cluster.askers.append(cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _drop(asked())))
+        tells = plot.wait(lambda: _thread_of(cluster, old, f"-transfer-{target.id}"), 1.0, look_every=1e-5)
+        if tells is not None:
+            plot.hold(lambda task: task is tells)
+            plot.pause(cluster.config.election_timeout * rng.choice([0.0, 1.5, 2.5]))
+            plot.release()
+            plot.wait(lambda: _is_candidate(target), 0.5, look_every=1e-5)
+            if leads(old) and old.group is group:
+                plot.cut_off(old)
+                self.ask_once_replaced(plot, old, others, cluster.config.heartbeat_timeout)
+        plot.mend()
+        plot.pause(rng.choice([0.1, 1.0]))
+
+
+def _leave_alone(plot: Plot, leader: SimServer, *servers: SimServer) -> None:
+    """Cut ``servers`` off from the leader only, until they miss it; most do not stand yet."""
+    cluster = plot.cluster
+    plot.cut(links_between(cluster, servers, [leader]) + links_between(cluster, [leader], servers))
+    plot.pause(cluster.config.heartbeat_timeout * 1.05)
+
+
+def _let_stand(cluster: SimCluster, server: SimServer, name: str) -> None:
+    work = partial(ask, cluster, server, Kind.CAMPAIGN, _campaign, _PATIENCE)
+    cluster.askers.append(cluster.scheduler.spawn(name, lambda: _drop(work())))
+
+
+def _thread_of(cluster: SimCluster, server: SimServer, name: str) -> SimTask | None:
+    return next((task for task in cluster.scheduler.tasks(server.group) if name in task.name), None)
+
+
+def _is_candidate(server: SimServer) -> bool:
+    return server.is_up and server.raft is not None and server.raft.state is RaftState.CANDIDATE
+
+
+LEASE_TRAPS: tuple[type[Adversary], ...] = (
+    RestartedVoters,
+    StandsByItself,
+    SleepingLeader,
+    StuckLeader,
+    AskPromisedLeader,
+    LateTransfer,
+    HeldReaders,
+)

@@ -1,0 +1,167 @@
+"""Faults of the network between simulated servers."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from .base import Fault, _Switch, any_server
+
+if TYPE_CHECKING:
+    from ..cluster import SimCluster, SimServer
+
+
+def links_between(
+    cluster: SimCluster, sources: Iterable[SimServer], targets: Iterable[SimServer]
+) -> list[tuple[str, str]]:
+    """The links on which ``sources`` send to ``targets``, as ``SimNetwork.cut`` takes them."""
+    targets = list(targets)
+    return [(a.address, b.address) for a in sources for b in targets if a is not b]
+
+
+# ── network ──
+
+
+class BadNetwork(Fault):
+    """Messages are lost, doubled, overtaken, and delivered long after everything has changed."""
+
+    name = "bad network"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        conditions = cluster.network.conditions
+        conditions.loss = rng.choice([0.0, 0.01, 0.1, 0.3])
+        conditions.duplication = rng.choice([0.0, 0.02, 0.2])
+        conditions.lateness = rng.choice([0.0, 0.01, 0.1])
+        conditions.late_by = rng.choice([0.2, 2.0, 8.0])
+        conditions.jitter = rng.choice([0.0002, 0.002, 0.02, 0.2])
+        conditions.knows_of_breaks = rng.random()
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        cluster.network.conditions = type(cluster.network.conditions)()
+
+
+class Partition(Fault):
+    """Two or three groups that cannot reach each other, or links that lose one direction."""
+
+    name = "partition"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        servers = list(cluster.servers.values())
+        if rng.random() < 0.35:
+            for src in servers:
+                for dst in servers:
+                    if src is not dst and rng.random() < 0.3:
+                        cluster.block(src, dst)
+        elif rng.random() < 0.3:
+            cluster.partition([any_server(cluster, rng)])
+        else:
+            groups: list[list[SimServer]] = [[], [], []]
+            for server in servers:
+                groups[rng.choice([0, 0, 1, 1, 2])].append(server)
+            cluster.partition(*groups)
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        cluster.heal()
+
+
+class FlappingPartition(Fault):
+    """A server is cut off and reached again, over and over, each time for a moment."""
+
+    name = "flapping partition"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        server = any_server(cluster, rng)
+        others = [other for other in cluster.servers.values() if other is not server]
+        ways = [(server,), others] if rng.random() < 0.7 else [(server,), [rng.choice(others or [server])]]
+        links = links_between(cluster, *ways) + links_between(cluster, *reversed(ways))
+        mean = rng.choice([0.02, 0.1, 0.4])
+        self._flaps = flaps = _Switch()
+        cluster.scheduler.note("flapping", server.id, mean)
+        cluster.scheduler.spawn("fault-flaps", partial(self._flap, cluster, rng, flaps, links, mean))
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        self._flaps.on = False
+        cluster.network.mend(self)
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        self._flaps = _Switch()
+
+    def _flap(
+        self,
+        cluster: SimCluster,
+        rng: random.Random,
+        flaps: _Switch,
+        links: list[tuple[str, str]],
+        mean: float,
+    ) -> None:
+        while flaps.on:
+            cluster.network.cut(self, links)
+            cluster.scheduler.sleep(rng.expovariate(1.0) * mean)
+            if flaps.on:
+                cluster.network.mend(self)
+                cluster.scheduler.sleep(rng.expovariate(1.0) * mean)
+
+
+class BridgePartition(Fault):
+    """Two halves that cannot reach each other, and one server that reaches both."""
+
+    name = "bridge partition"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        bridge, *others = rng.sample(list(cluster.servers.values()), len(cluster.servers))
+        left, right = others[: len(others) // 2], others[len(others) // 2 :]
+        cluster.scheduler.note("bridge", bridge.id, [s.id for s in left], [s.id for s in right])
+        links = links_between(cluster, left, right) + links_between(cluster, right, left)
+        cluster.network.cut(self, links)
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        cluster.network.mend(self)
+
+
+class HalfDeafLeader(Fault):
+    """The leader reaches nobody, or nobody reaches the leader: one direction of its links is lost."""
+
+    name = "half-deaf leader"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        leader = cluster.current_leader() or any_server(cluster, rng)
+        others = cluster.servers.values()
+        is_deaf = rng.random() < 0.5
+        cluster.scheduler.note("deaf" if is_deaf else "mute", leader.id)
+        ways = (others, [leader]) if is_deaf else ([leader], others)
+        cluster.network.cut(self, links_between(cluster, *ways))
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        cluster.network.mend(self)
+
+
+class SlowLinks(Fault):
+    """Some links take much longer than others, often in one direction only, or all take too long for elections."""
+
+    name = "slow links"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        kind = rng.random()
+        if kind > 0.75:  # there and back takes about as long as a candidate waits
+            seconds = rng.choice([0.55, 0.8, 1.2]) * cluster.config.election_timeout
+            for link in links_between(cluster, cluster.servers.values(), cluster.servers.values()):
+                cluster.network.slow(*link, seconds)
+            return
+        if kind < 0.4:
+            server, seconds = any_server(cluster, rng), rng.choice([0.01, 0.1, 0.7])
+            inwards = rng.random() < 0.5
+            for other in cluster.servers.values():
+                ways = (other, server) if inwards else (server, other)
+                cluster.network.slow(ways[0].address, ways[1].address, seconds)
+            return
+        for src in cluster.servers.values():
+            for dst in cluster.servers.values():
+                if src is not dst and rng.random() < 0.3:
+                    cluster.network.slow(src.address, dst.address, rng.choice([0.01, 0.1, 0.7]))
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        for src in cluster.servers.values():
+            for dst in cluster.servers.values():
+                cluster.network.slow(src.address, dst.address, 0.0)

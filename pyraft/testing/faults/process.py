@@ -1,0 +1,272 @@
+"""Simulated servers that crash, stop, freeze or hardly get on.
+
+Faults of clocks, callers and state machines.
+"""
+
+from __future__ import annotations
+
+import errno
+import random
+import zlib
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING
+
+from ..sim_kv import CommandRefused
+from .base import Fault, _Switch, any_server
+
+if TYPE_CHECKING:
+    from ..cluster import SimCluster, SimServer
+
+
+# ── processes and machines ──
+
+
+class Crash(Fault):
+    """A server's process dies, or its machine loses power, and it is started again."""
+
+    name = "crash"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        cluster.crash(any_server(cluster, rng), power_loss=rng.random() < 0.5)
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        cluster.revive_all()
+
+
+class CrashAll(Crash):
+    """All servers lose power at once."""
+
+    name = "crash of all"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        for server in cluster.servers.values():
+            cluster.crash(server, power_loss=True)
+
+
+class RestartStorm(Crash):
+    """One server dies again and again, as soon as it is up or a little later."""
+
+    name = "restart storm"
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        self._storm = _Switch()
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        self._storm = storm = _Switch()
+        server = any_server(cluster, rng)
+        cluster.scheduler.spawn("fault-storm", partial(self._rage, cluster, rng, storm, server))
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        self._storm.on = False
+        super().relent(cluster, rng)
+
+    def _rage(self, cluster: SimCluster, rng: random.Random, storm: _Switch, server: SimServer) -> None:
+        mean = rng.choice([0.005, 0.05, 0.5])
+        while storm.on:
+            cluster.crash(server, power_loss=rng.random() < 0.5)
+            cluster.scheduler.sleep(rng.expovariate(1.0) * mean)
+            if storm.on:
+                cluster.revive(server)
+            cluster.scheduler.sleep(rng.expovariate(1.0) * mean)
+
+
+class SlowRestart(Crash):
+    """A server dies and comes back while every commit of its disk takes long."""
+
+    name = "slow restart"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        server = any_server(cluster, rng)
+        cluster.slow_disk(server, rng.choice([0.05, 0.4, 3.0]), lasting=rng.choice([0.5, 2.0, 6.0]))
+        cluster.crash(server, power_loss=rng.random() < 0.5)
+        cluster.revive(server)
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        for server in cluster.servers.values():
+            cluster.slow_disk(server, 0.0)
+        super().relent(cluster, rng)
+
+
+class Stop(Crash):
+    """A server is shut down in good order in the middle of its work, and started again."""
+
+    name = "stop"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        server = any_server(cluster, rng)
+        delay, server.fsm_delay = server.fsm_delay, rng.choice([server.fsm_delay, 0.02, 0.2])
+        cluster.scheduler.sleep(rng.random() * 0.3)  # so that there is a backlog to give up
+        can_end = not server.is_frozen and not cluster.scheduler.is_holding
+        if server.is_serving and can_end:
+            cluster.stop(server)
+        if server.fsm_delay:  # else it was mended meanwhile
+            server.fsm_delay = delay
+
+
+class Freeze(Fault):
+    """A server's process stands still and goes on later, as if nothing had been."""
+
+    name = "freeze"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        server = any_server(cluster, rng)
+        if server.is_up:
+            cluster.freeze(server)
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        for server in cluster.servers.values():
+            cluster.thaw(server)
+
+
+class FreezeAll(Freeze):
+    """Every server stands still at once: the machine that they all run on was suspended."""
+
+    name = "freeze of all"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        for server in cluster.servers.values():
+            if server.is_up:
+                cluster.freeze(server)
+
+
+class StarveThreads(Fault):
+    """One kind of thread does not run for a while, on every server or on one."""
+
+    name = "starve threads"
+    _KINDS = ("-main", "-fsm", "-notify", "-repl-", "-beat-", "-vote-", "net-", "user-")
+
+    def trouble(self, rng: random.Random) -> float:
+        return rng.expovariate(1.0) * rng.choice([0.01, 0.2, 1.5])
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        kind = rng.choice(self._KINDS)
+        server = rng.choice([None, *cluster.servers])
+
+        def matches(task: object) -> bool:
+            name = getattr(task, "name", "")
+            return kind in name and (server is None or server in name)
+
+        cluster.scheduler.note("starve", kind, server)
+        cluster.scheduler.hold(self, matches)
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        cluster.scheduler.unhold(self)
+
+
+# ── clocks and state machines ──
+
+
+class BadClocks(Fault):
+    """Clocks run too fast or too slow; wall clocks jump."""
+
+    name = "bad clocks"
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        for server in cluster.servers.values():
+            server.clock.drift(1.0 + rng.uniform(-0.02, 0.02))
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        clock = rng.choice(list(cluster.servers.values())).clock
+        clock.drift(1.0 + rng.uniform(-0.05, 0.05))
+        clock.wall_offset += rng.uniform(-3600, 3600)
+        if rng.random() < 0.3 and not cluster.config.lease_reads:  # which rests on clocks that do not
+            clock.leap(rng.choice([0.1, 1.0, 10.0]))
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        for server in cluster.servers.values():
+            server.clock.drift(1.0)
+
+
+class HeldAfterClockRead(Fault):
+    """A thread is held for a while between reading a clock and using what it read."""
+
+    name = "held after clock read"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        chance, mean = rng.choice([0.001, 0.01, 0.05]), rng.choice([0.01, 0.1, 1.0, 3.0])
+        victims = [any_server(cluster, rng)] if rng.random() < 0.7 else list(cluster.servers.values())
+
+        def draw() -> float:
+            return rng.expovariate(1.0) * mean if rng.random() < chance else 0.0
+
+        for server in victims:
+            server.clock.held_after_read = draw
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        for server in cluster.servers.values():
+            server.clock.held_after_read = None
+
+
+class SlowCallers(Fault):
+    """Leaders find callers on their way and leave their queue alone until they come, now and then in vain."""
+
+    name = "slow callers"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        share, lost = rng.choice([0.3, 0.9, 1.0]), rng.choice([0.0, 0.1, 1.0])
+        mean = rng.choice([0.0, 0.001, 0.02, 0.2])
+
+        def draw() -> float | None:
+            if rng.random() >= share:
+                return None
+            return inf if rng.random() < lost else rng.expovariate(1.0) * mean
+
+        cluster.scheduler.callers = draw
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        cluster.scheduler.callers = None
+
+
+class SlowFsm(Fault):
+    """A server's state machine takes long for every command."""
+
+    name = "slow FSM"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        any_server(cluster, rng).fsm_delay = rng.choice([0.001, 0.05, 1.0])
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        for server in cluster.servers.values():
+            server.fsm_delay = 0.0
+
+
+class FailingFsm(Fault):
+    """A server's state machine finds its disk full, which stops that server."""
+
+    name = "failing FSM"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        any_server(cluster, rng).fsm_error = OSError(errno.ENOSPC, "no space left on device")
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        for server in cluster.servers.values():
+            server.fsm_error = None
+        cluster.revive_all()
+
+
+class RaisingFsm(Fault):
+    """The state machines raise for some commands, before or after they changed their state.
+
+    Which commands, their bytes decide, so every server does alike, also when it applies them
+    again: the exception is the command's answer, and the servers go on.  From the start and for good.
+    """
+
+    name = "raising FSM"
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        salt, one_in = rng.randrange(1 << 32), rng.choice([5, 20])
+
+        def refusal(command: bytes) -> CommandRefused | None:
+            number = zlib.crc32(command, salt)
+            if number % one_in:
+                return None
+            return CommandRefused(command, has_applied=number // one_in % 2 == 1)
+
+        cluster.refusal = refusal
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        pass
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        pass

@@ -1,0 +1,1 @@
+"""Starting simulated servers, generating client load, and recording traces."""

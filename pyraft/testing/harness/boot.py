@@ -1,0 +1,140 @@
+"""Starts the library for one server, on what is simulated.
+
+Between a user's state machine and its server: the judge and the faults see what it is given and answers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+from ...core.state.node_state import is_empty
+from ...errors import RaftError
+from ...fsm import FSM, BatchingFSM, refuse_coroutines
+from ...log import Log
+from ...raft import Raft, bootstrap_cluster
+from ..sim.network import SimTransport
+from ..sim.runtime import SimRuntime, UnseenRuntime
+from ..sim.stores import DraftReader, SimSnapshotStore, SimStore, SnapshotReader
+from ..sim.tasks import Group
+
+if TYPE_CHECKING:
+    from ..cluster import SimCluster
+    from ..sim.server import SimServer
+
+
+def bootstrap(cluster: SimCluster, server: SimServer) -> None:
+    """Write the first configuration on its disk."""
+    runtime = SimRuntime(cluster.scheduler, Group(f"{server.id}-bootstrap"), server.clock)
+    store = SimStore(server.disk, runtime, is_servers=True)
+    transport = SimTransport(cluster.network, runtime, server.address)
+    config = replace(cluster.config, local_id=server.id)
+    bootstrap_cluster(
+        config, store, store, SimSnapshotStore(server.disk, runtime), transport, cluster.configuration
+    )
+
+
+def boot(cluster: SimCluster, server: SimServer, group: Group) -> None:
+    """Open the server, on a thread of its own process."""
+    kind = SimRuntime if cluster.scheduler.lines is None else UnseenRuntime
+    runtime = kind(cluster.scheduler, group, server.clock)
+    runtime.room = server.disk.room
+    runtime.limits = cluster.limits
+    fsm = cluster.make_fsm()
+    refuse_coroutines(fsm)
+    cluster.scheduler.guard_modules(kind.__module__ for kind in type(fsm).__mro__)
+    watch_fsm(cluster, server, fsm, runtime)
+    cluster.judge.starting(server)
+    config = replace(cluster.config, local_id=server.id)
+    try:
+        store = SimStore(server.disk, runtime, is_servers=True)
+        transport = SimTransport(cluster.network, runtime, server.address)
+        raft = Raft.__new__(Raft)
+        snapshots = SimSnapshotStore(server.disk, runtime)
+        arrives = server.asks_first and is_empty(store, store, snapshots)
+        arrival = (server.asks or cluster.configuration) if arrives else None
+        raft._set_up(config, fsm, store, store, snapshots, transport, runtime, arrival)
+        raft._node.is_joining = server.is_joining
+    except RaftError as error:
+        server.boot_error = error
+        return
+    server.fsm, server.raft = fsm, raft
+    cluster.judge.started(server, raft)
+    cluster.judge.watch(server, group, raft)
+    raft.start()
+
+
+def watch_fsm(cluster: SimCluster, server: SimServer, fsm: FSM, runtime: SimRuntime) -> None:
+    """Let the judge and the faults see the user's state machine; its class stays as it is."""
+    own_apply = fsm.apply
+
+    def before(log: Log) -> None:
+        runtime.enter()
+        cluster.judge.applying(server, log)
+        if server.fsm_delay:
+            runtime.sleep(server.fsm_delay)
+        if server.fsm_error is not None:
+            raise server.fsm_error
+
+    def apply(log: Log) -> Any:
+        before(log)
+        refused, result = cluster.refusal(log.data), None
+        if refused is None or refused.has_applied:
+            try:
+                result = own_apply(log)
+            except Exception as raised:
+                if not _is_fatal(fsm, raised):
+                    cluster.judge.applied(server, log, raised)
+                raise
+        cluster.judge.applied(server, log, result)
+        runtime.enter()
+        if refused is not None:
+            raise refused
+        return result
+
+    own_restore = fsm.restore
+
+    def restore(source: BinaryIO) -> None:
+        runtime.enter()
+        if isinstance(source, SnapshotReader):
+            cluster.judge.restoring(server, source.meta)
+        cluster.judge.seen(server.id).restores += 1
+        own_restore(source)
+        if isinstance(source, SnapshotReader):
+            cluster.judge.restored(server, source.meta)
+        else:
+            cluster.judge.tried_out(server, source.meta if isinstance(source, DraftReader) else None)
+        runtime.enter()
+
+    fsm.restore = restore  # type: ignore[method-assign]
+    if isinstance(fsm, BatchingFSM):
+        own_apply_batch = fsm.apply_batch
+
+        def apply_batch(logs: Sequence[Log]) -> Sequence[Any]:
+            before(logs[0])
+            refused = [cluster.refusal(log.data) for log in logs]
+            kept = [log for log, no in zip(logs, refused, strict=True) if no is None or no.has_applied]
+            results = own_apply_batch(kept) if kept else ()
+            if len(results) != len(kept):
+                return results  # the library's to complain about
+            own = {log.index: answer for log, answer in zip(kept, results, strict=True)}
+            answers = [no or own[log.index] for log, no in zip(logs, refused, strict=True)]
+            for log, answer in zip(logs, answers, strict=True):
+                if isinstance(answer, Exception) and _is_fatal(fsm, answer):
+                    break  # the server stops there
+                cluster.judge.applied(server, log, answer)
+            runtime.enter()
+            return answers
+
+        fsm.apply_batch = apply_batch  # type: ignore[method-assign]
+    else:
+        fsm.apply = apply  # type: ignore[method-assign]
+
+
+def _is_fatal(fsm: FSM, error: Exception) -> bool:
+    """Whether ``error`` stops the server that it is raised on, and is no answer."""
+    try:
+        return fsm.is_fatal(error)
+    except Exception:
+        return True

@@ -1,1 +1,0 @@
-"""What watches a simulated run and says which promise was broken."""

@@ -1,0 +1,1 @@
+"""Liveness checks, which verify that a simulated cluster makes progress."""

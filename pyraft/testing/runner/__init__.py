@@ -1,0 +1,1 @@
+"""Running batches of seeds, and replaying and shrinking failures."""

@@ -1,0 +1,475 @@
+"""Single calls through a simulated network, and the lanes that keep them in order.
+
+Pipelines and snapshots through a simulated network.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ...configuration import Server
+from ...errors import NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
+from ...messages import (
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    AskRequest,
+    InstallSnapshotRequest,
+    InstallSnapshotResponse,
+    Request,
+)
+from ...transport._grpc.codec import (
+    PIPELINE,
+    Method,
+    decode_install_snapshot,
+    decode_install_snapshot_response,
+    decode_snapshot_chunk,
+    encode_install_snapshot,
+    encode_install_snapshot_response,
+    encode_snapshot_chunk,
+)
+from ...transport._snapshot_stream import CHUNKS_AHEAD, DEAD_SECONDS, SnapshotReceiver, SnapshotSender
+from ...transport.base import AppendPipeline
+from .runtime import SimRuntime, SimSignal
+
+if TYPE_CHECKING:
+    from .network import Answer, R, SimNetwork, SimTransport
+
+
+_PROBE_SECONDS = 10.0
+"""After so long real transports send something on an idle connection, and a machine that was restarted resets it."""
+
+SNAPSHOT_CHUNK_BYTES = 64
+"""Small, so that small snapshots take many messages."""
+
+
+def encode_answer(encode: Callable[[R], bytes], answer: R | RaftError) -> tuple[bool, bytes]:
+    """(whether it is an error, bytes)."""
+    if isinstance(answer, UnsupportedProtocolError):
+        return True, b"U" + str(answer).encode()
+    if isinstance(answer, RaftError):
+        return True, b"T" + str(answer).encode()
+    return False, encode(answer)
+
+
+def decode_answer(
+    network: SimNetwork, decode: Callable[[bytes], R], is_error: bool, payload: bytes
+) -> R | RaftError:
+    if not is_error:
+        return network.decoded(decode, payload)
+    text = payload[1:].decode()
+    return UnsupportedProtocolError(text) if payload[:1] == b"U" else TransportError(text)
+
+
+class Call:
+    """One request that somebody waits for."""
+
+    def __init__(self, source: SimTransport, dst: str, method: Method) -> None:
+        self.answered = SimSignal(source.runtime)
+        self.outcome: Answer | None = None
+        self.given_up = False
+        self._source = source
+        self._network = source.network
+        self._src = source.local_address
+        self.dst = dst
+        self._method = method
+        self._payload = b""
+
+    def made_of(self, request: Request) -> Callable[[], None]:
+        """What happens when ``request`` arrives."""
+        self._payload = self._method.encode_request(request)
+        return self._arrive
+
+    def send(self, request: Request) -> None:
+        self._payload = self._method.encode_request(request)
+        for watcher in self._network.watchers:
+            watcher.request_sent(self._src, self.dst, request)
+        arrive = self._network.followed(request, self._arrive)
+        if isinstance(request, AskRequest):  # it is promised to arrive once at most, over a connection
+            arrive = partial(self._arrive_where_connected, self._network.serving(self.dst), arrive)
+            self._network.carry(self._src, self.dst, self._payload, arrive, may_double=False)
+            return
+        self._network.carry(self._src, self.dst, self._payload, arrive)
+
+    def _arrive_where_connected(self, target: SimTransport | None, arrive: Callable[[], None]) -> None:
+        if target is self._network.serving(self.dst):
+            arrive()
+
+    def _arrive(self) -> None:
+        target = self._network.serving(self.dst)
+        if target is None:
+            refused = NotDeliveredError("nobody serves there")
+            self._network.carry(self.dst, self._src, b"", partial(self.finish, refused))
+            return
+        target.runtime.scheduler.spawn(
+            f"net-{self.dst}-from-{self._src}",
+            partial(
+                target.receive, self._src, self._method, self._payload, self._respond, self._is_abandoned
+            ),
+            target.runtime.group,
+            is_ours=True,
+        )
+
+    def _is_abandoned(self) -> bool:
+        # The news that a caller has given up takes the same way as everything else.
+        return self.given_up and self._network.reachable(self._src, self.dst)
+
+    def _respond(self, request: Request, answer: Answer) -> None:
+        scheduler = self._network.scheduler
+        scheduler.switch()
+        is_error, payload = encode_answer(self._method.encode_response, answer)
+        if not isinstance(answer, RaftError):
+            for watcher in self._network.watchers:
+                watcher.response_sent(self.dst, self._src, request, answer)
+
+        def arrive() -> None:
+            self.finish(decode_answer(self._network, self._method.decode_response, is_error, payload))
+
+        self._network.carry(self.dst, self._src, payload, self._network.followed(answer, arrive))
+        scheduler.switch()
+
+    def finish(self, outcome: Answer) -> None:
+        """Let the caller go on; the first outcome counts.  Between two steps."""
+        if self.outcome is None and not self._source.runtime.group.dead:
+            self.outcome = outcome
+            self.answered.happen()
+
+
+class Lane:
+    """One direction of a stream: in order, worked off by one task of the receiving server.
+
+    Attributes:
+        is_broken: whether it has lost a message; none arrives any more.
+    """
+
+    def __init__(self, network: SimNetwork, src: str, dst: str, on_break: Callable[[], None]) -> None:
+        self._network = network
+        self._src = src
+        self._dst = dst
+        self._on_break = on_break
+        self._due = 0.0
+        self.is_broken = False
+        self._arrived: deque[Callable[[], None]] = deque()
+        self._working = False
+
+    def carry(
+        self, payload: bytes, receiver: Callable[[], SimRuntime | None], work: Callable[[], None]
+    ) -> None:
+        """Bring one message; after a loss nothing arrives any more."""
+        network, scheduler = self._network, self._network.scheduler
+        scheduler.mix(zlib.crc32(payload))
+        if self.is_broken:
+            return
+        seconds = network.transit(self._src, self._dst)
+        if seconds is None:
+            self._lose()
+            return
+        self._due = max(self._due, scheduler.time + seconds)
+        scheduler.call_at(self._due, partial(self._arrive, receiver, work))
+
+    def _arrive(self, receiver: Callable[[], SimRuntime | None], work: Callable[[], None]) -> None:
+        if self.is_broken:
+            return
+        runtime = receiver()
+        if runtime is None or not self._network.reachable(self._src, self._dst):
+            self._lose()
+            return
+        self._arrived.append(work)
+        if not self._working:
+            self._working = True
+            name = f"net-{self._dst}-stream-{self._src}"
+            runtime.scheduler.spawn(name, self._work, runtime.group, is_ours=True)
+
+    def _work(self) -> None:
+        while self._arrived:
+            self._network.scheduler.switch()
+            self._arrived.popleft()()
+        self._working = False
+
+    def _lose(self) -> None:
+        self.is_broken = True
+        self._network.counts["broken"] += 1
+        self._on_break()
+
+
+class Slot:
+    """A request of a stream, in line for its answer."""
+
+    __slots__ = ("answer",)
+
+    def __init__(self) -> None:
+        self.answer: Answer | None = None
+
+
+class Stream(AppendPipeline):
+    def __init__(
+        self,
+        source: SimTransport,
+        peer: Server,
+        on_reply: Callable[[AppendEntriesResponse], None],
+        on_error: Callable[[RaftError], None],
+    ) -> None:
+        self._source = source
+        self.dst = peer.address
+        self._peer = peer
+        self._on_reply = on_reply
+        self._on_error = on_error
+        self._network = source.network
+        src, dst = source.local_address, peer.address
+        self._there = Lane(source.network, src, dst, self._lost_a_message)
+        self._back = Lane(source.network, dst, src, self._lost_a_message)
+        self._target: SimTransport | None = None  # who took the first message: a stream is one connection
+        self._slots: deque[Slot] = deque()  # at the receiver: requests in order of arrival
+        self._ended = False
+        self._failure = ""
+
+    def send(self, request: AppendEntriesRequest) -> None:
+        self._source.runtime.enter()
+        if self._ended or self._failure:
+            raise TransportError(self._describe(self._failure or "it is closed"))
+        payload = PIPELINE.encode_request(request)
+        src, dst = self._source.local_address, self._peer.address
+        for watcher in self._network.watchers:
+            watcher.request_sent(src, dst, request)
+
+        def work() -> None:
+            target, slot = self._target, Slot()
+            assert target is not None
+            self._slots.append(slot)
+            target.receive(src, PIPELINE, payload, partial(self._respond, slot), lambda: self._ended)
+
+        self._there.carry(payload, self._receiver, self._network.followed(request, work))
+        self._source.runtime.scheduler.switch()
+
+    def close(self) -> None:
+        self._source.runtime.enter()
+        self._end()
+
+    def break_off(self, reason: str) -> None:
+        """Let this end know that the stream is of no use any more.  Between two steps."""
+        if self._failure or self._ended:
+            return
+        self._failure = reason
+        runtime = self._source.runtime
+        if not runtime.group.dead:
+            runtime.scheduler.spawn(
+                f"net-{self._source.local_address}-broken", self._report, runtime.group, is_ours=True
+            )
+
+    def _receiver(self) -> SimRuntime | None:
+        serving = self._network.serving(self._peer.address)
+        if self._target is None:
+            self._target = serving
+        if serving is None or serving is not self._target:
+            return None
+        return serving.runtime
+
+    def _respond(self, slot: Slot, request: Request, answer: Answer) -> None:
+        scheduler = self._network.scheduler
+        scheduler.switch()
+        src, dst = self._peer.address, self._source.local_address
+        if not isinstance(answer, RaftError):
+            for watcher in self._network.watchers:
+                watcher.response_sent(src, dst, request, answer)
+        slot.answer = answer
+        while self._slots and self._slots[0].answer is not None:
+            due = self._slots.popleft().answer
+            assert due is not None
+            is_error, payload = encode_answer(PIPELINE.encode_response, due)
+            work = partial(self._answered, is_error, payload)
+            self._back.carry(payload, self._asker, self._network.followed(due, work))
+        scheduler.switch()
+
+    def _asker(self) -> SimRuntime | None:
+        runtime = self._source.runtime
+        return None if runtime.group.dead else runtime
+
+    def _answered(self, is_error: bool, payload: bytes) -> None:
+        answer = decode_answer(self._network, PIPELINE.decode_response, is_error, payload)
+        if self._ended or self._failure:
+            return
+        if isinstance(answer, AppendEntriesResponse):
+            self._on_reply(answer)
+        else:
+            self._failure = str(answer)
+            self._report()
+
+    def _lost_a_message(self) -> None:
+        seconds = self._network.tells_of_break()
+        if seconds is not None:
+            scheduler = self._network.scheduler
+            scheduler.call_at(scheduler.time + seconds, partial(self.break_off, "the connection was reset"))
+
+    def _report(self) -> None:
+        self._source.runtime.enter()
+        if not self._ended:
+            self._end()
+            self._on_error(TransportError(self._describe(self._failure)))
+
+    def _end(self) -> None:
+        self._ended = True
+        self._source.forget_stream(self)
+
+    def _describe(self, reason: str) -> str:
+        return f"pipeline to {self._peer.id} at {self._peer.address}: {reason}"
+
+
+class SnapshotStream:
+    """A snapshot on its way: pieces there, news of room and the answer back."""
+
+    def __init__(
+        self, source: SimTransport, peer: Server, request: InstallSnapshotRequest, sender: SnapshotSender
+    ) -> None:
+        self.src = source.local_address
+        self.dst = peer.address
+        self._source = source
+        self._network = source.network
+        self._request = request
+        self._sender = sender
+        self._there = Lane(source.network, self.src, self.dst, self._lost_a_message)
+        self._back = Lane(source.network, self.dst, self.src, self._lost_a_message)
+        self._target: SimTransport | None = None  # who took the first message: a stream is one connection
+        self._receiver: SnapshotReceiver | None = None
+        self._dead_since: float | None = None
+
+    def run(self) -> InstallSnapshotResponse:
+        first = encode_install_snapshot(self._request)
+        for watcher in self._network.watchers:
+            watcher.request_sent(self.src, self.dst, self._request)
+        begin = self._network.followed(self._request, partial(self._begin, first))
+        self._there.carry(first, self._there_runtime, begin)
+        for _ in range(CHUNKS_AHEAD):
+            self._sender.make_room()
+        try:
+            return self._sender.run(self._carry, self._close)
+        except RaftError:
+            self._there.carry(b"", self._there_runtime, self._cancelled)
+            raise
+
+    def look(self) -> None:
+        """Let the sender know that the connection is dead, as soon as a real one would.  On its task."""
+        now = self._network.scheduler.time
+        if self.is_alive:
+            self._dead_since = None
+        elif self._dead_since is None:
+            self._dead_since = now
+        elif now - self._dead_since >= DEAD_SECONDS:
+            self._sender.fail("the connection is dead")
+        elif now - self._dead_since >= _PROBE_SECONDS and self._is_reset():
+            self._sender.fail("the connection was reset")
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether each end still acknowledges what the other sends."""
+        if self._there.is_broken or self._back.is_broken:
+            return False
+        if self._target is None:
+            return True  # nothing has arrived yet
+        return self._network.serving(self.dst) is self._target and self._has_way()
+
+    def _is_reset(self) -> bool:
+        """Whether somebody is there who knows nothing of the connection."""
+        there = self._network.serving(self.dst)
+        return self._target is not None and there not in (None, self._target) and self._has_way()
+
+    def _has_way(self) -> bool:
+        src, dst, network = self.src, self.dst, self._network
+        return network.reachable(src, dst) and network.reachable(dst, src)
+
+    def break_at_sender(self, reason: str) -> None:
+        """Let the sender know that the stream is of no use any more.  Between two steps."""
+        self._tell(self._source.runtime, partial(self._sender.fail, reason))
+
+    def break_at_receiver(self, reason: str) -> None:
+        """Let the receiver know that nothing will come any more.  Between two steps."""
+        if self._target is not None and self._receiver is not None:
+            self._tell(self._target.runtime, partial(self._receiver.fail, reason))
+
+    def _tell(self, runtime: SimRuntime, news: Callable[[], None]) -> None:
+        if not runtime.group.dead:
+            runtime.scheduler.spawn(f"net-{self.dst}-snapshot-broken", news, runtime.group, is_ours=True)
+
+    # -- the sender's tasks ----------------------------------------------------------------------
+
+    def _carry(self, data: bytes) -> None:
+        payload = encode_snapshot_chunk(data)
+        self._there.carry(payload, self._there_runtime, partial(self._arrived, payload))
+        self._network.scheduler.switch()
+
+    def _close(self) -> None:
+        self._there.carry(b"", self._there_runtime, self._ended)
+        self._network.scheduler.switch()
+
+    def _answered(self, is_error: bool, payload: bytes) -> None:
+        answer = decode_answer(self._network, decode_install_snapshot_response, is_error, payload)
+        if isinstance(answer, RaftError):
+            refusal = TransportError(f"{self._sender.what}: {answer}")
+            refusal.__cause__ = answer
+            self._sender.finish(refusal)
+        else:
+            self._sender.finish(answer)
+
+    # -- the receiver's tasks --------------------------------------------------------------------
+
+    def _begin(self, payload: bytes) -> None:
+        target = self._target
+        assert target is not None
+        request, data = decode_install_snapshot(payload)
+        receiver = self._receiver = SnapshotReceiver(target.runtime, request.size, self._taken)
+        if data:
+            receiver.put(data)
+        target.runtime.spawn(
+            f"net-{self.dst}-snapshot-{self.src}", partial(self._receive, target, request, receiver)
+        )
+
+    def _receive(
+        self, target: SimTransport, request: InstallSnapshotRequest, receiver: SnapshotReceiver
+    ) -> None:
+        answer = target.receive_snapshot(request, self, receiver)
+        if answer is None:
+            return
+        self._network.scheduler.switch()
+        if not isinstance(answer, RaftError):
+            for watcher in self._network.watchers:
+                watcher.response_sent(self.dst, self.src, request, answer)
+        is_error, payload = encode_answer(encode_install_snapshot_response, answer)
+        answered = self._network.followed(answer, partial(self._answered, is_error, payload))
+        self._back.carry(payload, self._back_runtime, answered)
+        self._network.scheduler.switch()
+
+    def _arrived(self, payload: bytes) -> None:
+        assert self._receiver is not None
+        self._receiver.put(decode_snapshot_chunk(payload))
+
+    def _ended(self) -> None:
+        assert self._receiver is not None
+        self._receiver.close()
+
+    def _cancelled(self) -> None:
+        if self._receiver is not None:
+            self._receiver.fail("the sender cancelled it")
+
+    def _taken(self) -> None:
+        self._back.carry(b"", self._back_runtime, self._sender.make_room)
+
+    # -- both ------------------------------------------------------------------------------------
+
+    def _there_runtime(self) -> SimRuntime | None:
+        serving = self._network.serving(self.dst)
+        if self._target is None:
+            self._target = serving
+        return serving.runtime if serving is not None and serving is self._target else None
+
+    def _back_runtime(self) -> SimRuntime | None:
+        runtime = self._source.runtime
+        return None if runtime.group.dead else runtime
+
+    def _lost_a_message(self) -> None:
+        for tell in (self.break_at_sender, self.break_at_receiver):
+            seconds = self._network.tells_of_break()
+            if seconds is not None:
+                scheduler = self._network.scheduler
+                scheduler.call_at(scheduler.time + seconds, partial(tell, "the connection was reset"))

@@ -1,0 +1,361 @@
+"""All threads of all servers, one at a time, under a seed and a virtual clock.
+
+Each simulated thread is a real one that holds a raw lock, its *baton*; exactly one has been
+given its baton, so exactly one runs.  Every operation of a ``SimRuntime`` (inboxes, signals,
+locks, clock reads), of the simulated store and of the simulated network is a point where the
+scheduler may give the baton to another runnable task, as its policy says.  When no task can
+run, the virtual clock jumps to the next timer.  So one seed is one schedule.
+
+The thread that made the ``Scheduler`` is its *driver*: a test.  While it runs, all else stands
+still; when it waits (``Scheduler.sleep``, a future's result), the simulation goes on.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from math import inf
+from random import Random
+from types import TracebackType
+from typing import Any
+
+from ...runtime.threads import Inbox, Runtime, Signal, Task
+from .line_preemption import unseen
+from .scheduler import _EPOCH_NS, _EPSILON, Scheduler
+from .tasks import Group, Killed, SimTask, SimulationError, _of_the_living
+
+logging.getLogger("pyraft").addFilter(_of_the_living)  # a process that crashed reports nothing
+
+
+class SimClock:
+    """One server's clocks, which need not agree with the truth.
+
+    The monotonic one starts anywhere and runs a little too fast or too slow; the wall clock
+    jumps as well.
+
+    Attributes:
+        held_after_read: draws how many seconds a thread that has read this clock is held before
+            it can use what it read; None = none.
+    """
+
+    def __init__(self, scheduler: Scheduler, offset: float = 0.0, rate: float = 1.0) -> None:
+        self._scheduler = scheduler
+        self._base_true = scheduler.time
+        self._base_local = offset
+        self.rate = rate
+        self.wall_offset = 0.0
+        self.slept = 0.0  # seconds that it has missed
+        self.held_after_read: Callable[[], float] | None = None
+
+    def read(self) -> float:
+        """What it shows now."""
+        return self._base_local + (self._scheduler.time - self._base_true) * self.rate
+
+    def true_instant(self, local: float) -> float:
+        """When it will show ``local``."""
+        return self._base_true + (local - self._base_local) / self.rate + _EPSILON
+
+    def drift(self, rate: float) -> None:
+        """Run at another speed from now on."""
+        self._base_local, self._base_true = self.read(), self._scheduler.time
+        self.rate = rate
+
+    def sleep(self, since: float) -> None:
+        """Have stood still since it showed ``since``, as on a machine that was asleep."""
+        missed = max(self.read() - since, 0.0)
+        self._base_local -= missed
+        self.slept += missed
+
+    def leap(self, seconds: float) -> None:
+        """Skip ``seconds`` (above 0), as a virtual machine does that was moved."""
+        self._base_local += max(seconds, 0.0)
+
+
+class SimRuntime(Runtime):
+    """The world as one incarnation of one server sees it; all of them share one scheduler."""
+
+    def __init__(
+        self, scheduler: Scheduler, group: Group | None = None, clock: SimClock | None = None
+    ) -> None:
+        self.scheduler = scheduler
+        self.group = scheduler.world if group is None else group
+        self.clock = SimClock(scheduler) if clock is None else clock
+        self.room: Callable[[], tuple[int, int] | None] = lambda: None
+
+    def disk_room(self, directory: str) -> tuple[int, int] | None:
+        return self.room()
+
+    def now(self) -> float:
+        self.scheduler.switch()  # before: what is read is what the thread acts on, perhaps later
+        local = self.clock.read()
+        if self.clock.held_after_read is None:
+            self.scheduler.switch()
+        else:
+            self._be_held()
+        return local
+
+    def through_sleep(self) -> float:
+        self.scheduler.switch()
+        seconds = self.clock.read() + self.clock.slept
+        self._be_held()
+        return seconds
+
+    def measured(self) -> float:
+        return self.clock.read()  # nobody acts on it, so no other thread need come in between
+
+    def wall_time_ns(self) -> int:
+        self.scheduler.switch()
+        wall = _EPOCH_NS + int((self.clock.read() + self.clock.wall_offset) * 1e9)
+        self._be_held()
+        return wall
+
+    def _be_held(self) -> None:
+        """Let time pass between the reading of a clock and its use."""
+        scheduler = self.scheduler
+        draw = self.clock.held_after_read
+        seconds = draw() if draw is not None and not scheduler.undisturbed else 0.0
+        if seconds > 0:
+            scheduler.hold_up(seconds)
+        else:
+            scheduler.switch()
+
+    def random(self, stream: str) -> Random:
+        return self.scheduler.fresh_random(stream)
+
+    def spawn(self, name: str, run: Callable[[], None]) -> Task:
+        self.enter()
+        task = self.scheduler.spawn(name, run, self.group, is_ours=True)
+        self.scheduler.switch()
+        return task
+
+    def spawn_for_program(self, name: str, run: Callable[[], None]) -> Task:
+        self.enter()
+        task = self.scheduler.spawn(name, run, self.group)
+        self.scheduler.switch()
+        return task
+
+    def inbox(self, name: str) -> Inbox:
+        return SimInbox(self) if self.scheduler.lines is None else _UnseenInbox(self)
+
+    def signal(self) -> Signal:
+        self.scheduler.switch()  # who makes one has looked, and is about to wait
+        return SimSignal(self)
+
+    def after_callers(self, call: Callable[[], None]) -> bool:
+        scheduler = self.scheduler
+        draw = scheduler.callers
+        if draw is None or scheduler.undisturbed:
+            return False
+        self.enter()  # the fault may relent meanwhile
+        seconds = draw()
+        if seconds is None:
+            return False
+        scheduler.note("callers on their way", self.group.name, seconds)
+        if seconds < inf:
+            scheduler.spawn(f"user-{self.group.name}-back", partial(self._come, seconds, call), self.group)
+        scheduler.switch()
+        return True
+
+    def _come(self, seconds: float, call: Callable[[], None]) -> None:
+        self.scheduler.sleep(seconds)
+        call()
+
+    def lock(self) -> AbstractContextManager[Any]:
+        return SimLock(self)
+
+    def must_not_wait(self) -> str | None:
+        task = self.scheduler.current
+        return f"this is pyraft's own thread {task.name}" if task.is_ours else None
+
+    def on_own_thread(self) -> bool:
+        return self.scheduler.current.is_ours
+
+    def sleep(self, seconds: float) -> None:
+        """Let the current task wait, by this server's clock."""
+        self.enter()
+        self.scheduler.sleep(seconds / self.clock.rate)
+
+    def enter(self) -> None:
+        """The switch point in front of an operation on something of this server's.
+
+        Raises:
+            Killed: the current task's server has crashed.
+            ServerDownError: this server has crashed, and somebody outside uses what it left.
+        """
+        self.scheduler.switch()
+        if self.group.dead:
+            self.group.check_alive()
+
+
+class UnseenRuntime(SimRuntime):
+    """For runs that interrupt between lines: the same, at less cost."""
+
+    now = unseen(SimRuntime.now)  # type: ignore[arg-type]
+
+
+class SimSignal(Signal):
+    """A signal whose waiter is parked."""
+
+    __slots__ = ("_happened", "_runtime", "_waiter")
+
+    def __init__(self, runtime: SimRuntime) -> None:
+        self._runtime = runtime
+        self._happened = False
+        self._waiter: SimTask | None = None
+
+    def set(self) -> None:
+        self._runtime.scheduler.switch()
+        self.happen()
+        self._runtime.scheduler.switch()
+
+    def happen(self) -> None:
+        """As ``set``, without switch points: for what happens between two steps."""
+        if not self._happened:
+            self._happened = True
+            if self._waiter is not None:
+                self._runtime.scheduler.wake(self._waiter)
+
+    def wait(self, timeout: float | None = None) -> bool:
+        runtime = self._runtime
+        runtime.enter()
+        scheduler = runtime.scheduler
+        until = None
+        if timeout is not None:
+            until = scheduler.time + max(timeout, 0.0) / runtime.clock.rate
+        while not self._happened:
+            self._waiter = scheduler.current
+            woken = scheduler.park(until, runtime.group)
+            self._waiter = None  # or a late set() would wake it from another wait
+            if not woken:
+                break
+            if runtime.group.dead:
+                runtime.group.check_alive()
+        return self._happened
+
+
+class SimInbox(Inbox):
+    """An inbox whose owner is parked; the rules of ``Inbox.take`` are those of ``ThreadInbox``."""
+
+    __slots__ = ("_dispose", "_overdue", "_overdue_left", "_queue", "_runtime", "_waiter")
+
+    def __init__(self, runtime: SimRuntime) -> None:
+        self._runtime = runtime
+        self._queue: deque[Any] = deque()
+        self._dispose: Callable[[Any], None] | None = None
+        self._waiter: SimTask | None = None
+        self._overdue: float | None = None
+        self._overdue_left = 0
+
+    def put(self, event: Any) -> None:
+        runtime = self._runtime
+        runtime.enter()
+        self._queue.append(event)
+        if self._waiter is not None:
+            runtime.scheduler.wake(self._waiter)
+        runtime.scheduler.switch()
+        if self._dispose is not None:
+            self._drain(self._dispose)
+
+    def take(self, deadline: float | None = None) -> Any:
+        runtime, queue = self._runtime, self._queue
+        runtime.enter()
+        if deadline is None:
+            while not queue:
+                self._wait(None)
+            return queue.popleft()
+        if self._overdue != deadline:
+            if runtime.clock.read() < deadline and (queue or self._wait(deadline)):
+                return queue.popleft()
+            self._overdue, self._overdue_left = deadline, len(queue)
+        if self._overdue_left > 0:
+            self._overdue_left -= 1
+            if queue:
+                return queue.popleft()
+            self._overdue_left = 0  # closed meanwhile by another thread
+        self._overdue = None
+        return None
+
+    def close(self, dispose: Callable[[Any], None]) -> None:
+        self._runtime.enter()
+        self._dispose = dispose
+        self._runtime.scheduler.switch()
+        self._drain(dispose)
+
+    def _wait(self, deadline: float | None) -> bool:
+        """Wait for an event until ``deadline`` by the owner's clock; return whether one came in time."""
+        runtime, scheduler = self._runtime, self._runtime.scheduler
+        until = None
+        while not self._queue:
+            if deadline is not None:
+                until = runtime.clock.true_instant(deadline)
+            self._waiter = scheduler.current
+            woken = scheduler.park(until)
+            self._waiter = None
+            has_slept = runtime.clock.slept and deadline is not None and runtime.clock.read() < deadline
+            if not woken and not has_slept:
+                return False
+        return True
+
+    def _drain(self, dispose: Callable[[Any], None]) -> None:
+        while self._queue:
+            dispose(self._queue.popleft())
+
+
+class _UnseenInbox(SimInbox):
+    """For runs that interrupt between lines.  Not ``put``: that may call back."""
+
+    __slots__ = ()
+    take = unseen(SimInbox.take)  # type: ignore[arg-type]
+
+
+class SimLock(AbstractContextManager[Any]):
+    """A lock that parks whoever finds it taken, and notices a deadlock at once."""
+
+    __slots__ = ("_owner", "_runtime", "_waiting")
+
+    def __init__(self, runtime: SimRuntime) -> None:
+        self._runtime = runtime
+        self._owner: SimTask | None = None
+        self._waiting: deque[SimTask] = deque()
+
+    def __enter__(self) -> SimLock:
+        runtime, scheduler = self._runtime, self._runtime.scheduler
+        runtime.enter()
+        me = scheduler.current
+        while self._owner is not None:
+            me.waits_for = self
+            self._refuse_deadlock(me)
+            self._waiting.append(me)
+            scheduler.park(None, runtime.group)
+            me.waits_for = None
+            if runtime.group.dead:
+                runtime.group.check_alive()
+        self._owner = me
+        scheduler.switch()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        scheduler = self._runtime.scheduler
+        if scheduler.current.killed:
+            raise Killed
+        self._owner = None
+        if self._waiting:
+            scheduler.wake(self._waiting.popleft())
+        scheduler.switch()
+
+    def _refuse_deadlock(self, me: SimTask) -> None:
+        holder = self._owner
+        while holder is not None:
+            if holder is me:
+                error = SimulationError(f"deadlock on locks\n{self._runtime.scheduler.stacks()}")
+                self._runtime.scheduler.fail(error)
+                raise error
+            holder = holder.waits_for._owner if holder.waits_for is not None else None

@@ -1,0 +1,303 @@
+"""The log and stable store on a simulated disk.
+
+The snapshots on a simulated disk: they appear whole or not at all, and can be damaged later.
+
+A real snapshot is written beside the others, flushed, renamed and the folder flushed.  So all
+that a power cut decides is whether the one whose closing is under way is there afterwards.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import BinaryIO
+
+from ...configuration import Configuration
+from ...errors import (
+    ConfigError,
+    CorruptStoreError,
+    LogNotFoundError,
+    RaftError,
+    StorageError,
+    StoreFullError,
+)
+from ...log import Log
+from ...logstore._lmdb.records import LARGEST_INDEX
+from ...logstore.base import LogStore, StableStore
+from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
+from ...snapshots.inmem import VERSION
+from ...transport.base import Transport
+from .disk import COMMITTED, SimDisk, StoredSnapshot, Transaction, describe
+from .runtime import SimRuntime
+from .violation import Violation
+
+LARGEST_KEY_BYTES = 510
+"""As LMDB's, so that a key that a real store refuses is refused here."""
+
+_RETAIN = 2
+
+
+class SimStore(LogStore, StableStore):
+    """One incarnation's handle of a ``SimDisk``; every call is a point where threads may switch."""
+
+    def __init__(self, disk: SimDisk, runtime: SimRuntime, is_servers: bool = False) -> None:
+        """Open the store on ``disk``.
+
+        Args:
+            is_servers: whether a server asks, which knows what it has written.
+
+        Raises:
+            CorruptStoreError: the file is truncated.
+        """
+        if disk.is_truncated:
+            raise CorruptStoreError(f"the file on {disk.server}'s disk is shorter than it says")
+        self.directory = f"disk of {disk.server}"
+        self._disk = disk
+        self._runtime = runtime
+        self._is_servers = is_servers
+        self._latched: str | None = None
+        self._staged = 0
+        self._closed = False
+
+    def first_index(self) -> int:
+        self._enter()
+        return self._disk.first_index
+
+    def last_index(self) -> int:
+        self._enter()
+        return self._disk.last_index
+
+    def get_log(self, index: int) -> Log:
+        self._enter()
+        return self._disk.entry(index)
+
+    def get_logs(self, first: int, last: int, max_bytes: int) -> list[Log]:
+        self._enter()
+        if self._is_servers and self._reaches_beyond_the_disk(first, last):
+            self._runtime.scheduler.fail(
+                Violation(
+                    "I9", f"{self._disk.server} asks its store for entry {last}, which it has not written yet"
+                )
+            )
+        logs: list[Log] = []  # in one step, as a read transaction sees one state
+        size = 0
+        for index in range(first, last + 1):
+            log = self._disk.entry(index)
+            size += len(log.data) + len(log.extensions)
+            if not logs or size <= max_bytes:
+                logs.append(log)
+            if size > max_bytes:
+                break  # whether there is another one is not asked any more
+        if not logs:
+            raise LogNotFoundError(first)
+        return logs
+
+    def _reaches_beyond_the_disk(self, first: int, last: int) -> bool:
+        """A log ends with a new snapshot before its old entries go, so a reader may ask for all up to there."""
+        disk = self._disk
+        return last > disk.written_to >= first > 0 and all(last > kept.meta.index for kept in disk.snapshots)
+
+    def configuration_indexes(self) -> tuple[int, ...]:
+        """Indexes of the configuration entries in the log, newest last."""
+        self._enter()
+        return self._disk.configuration_indexes
+
+    def store_logs(self, logs: Sequence[Log]) -> None:
+        _check_ascending(logs)
+        if logs:
+            self._commit(Transaction(logs=tuple(logs), values=self._staged_value()))
+
+    def replace_suffix(self, logs: Sequence[Log]) -> None:
+        _check_ascending(logs)
+        if logs:
+            first, last = logs[0].index, self._disk.last_index
+            delete = (first, last) if last >= first else None
+            self._commit(Transaction(delete, tuple(logs), self._staged_value()))
+
+    def stage_commit_index(self, index: int) -> None:
+        self._staged = index
+
+    def get_commit_index(self) -> int:
+        self._runtime.enter()
+        return int.from_bytes(self._disk.value(COMMITTED) or b"", "big")
+
+    def delete_range(self, first: int, last: int) -> None:
+        first, last = max(first, self._disk.first_index), min(last, self._disk.last_index)
+        if first <= last:
+            self._commit(Transaction((first, last)))
+
+    def set(self, key: bytes, value: bytes) -> None:
+        _check_key(key)
+        self._commit(Transaction(values=((bytes(key), bytes(value)),)))
+
+    def get(self, key: bytes) -> bytes | None:
+        _check_key(key)
+        self._enter()
+        return self._disk.value(bytes(key))
+
+    def close(self) -> None:
+        self._closed = True
+
+    def _enter(self) -> None:
+        self._runtime.enter()
+        if self._closed:
+            raise StorageError(f"the store on {self._disk.server}'s disk is closed: open it again to use it")
+
+    def _staged_value(self) -> tuple[tuple[bytes, bytes], ...]:
+        return ((COMMITTED, self._staged.to_bytes(8, "big")),) if self._staged else ()
+
+    def _commit(self, transaction: Transaction) -> None:
+        runtime, disk = self._runtime, self._disk
+        self._enter()
+        if self._latched is not None:
+            raise StorageError(f"an earlier write failed, so nothing is written any more: {self._latched}")
+        if disk.is_full or disk.draws(disk.conditions.full):
+            disk.counts["full"] += 1
+            self._latched = "the disk was full"
+            raise StoreFullError(f"no room on {disk.server}'s disk")
+        disk.in_flight = transaction
+        runtime.scheduler.hold_up(disk.commit_takes())
+        if disk.draws(disk.conditions.io_error):
+            disk.counts["io_errors"] += 1
+            self._latched = "input/output error"
+            disk.crash()  # landed or not, as in a crash
+            raise StorageError(
+                f"input/output error on {disk.server}'s disk: the commit may or may not have happened"
+            )
+        disk.in_flight = None
+        disk.commit(transaction)
+        runtime.scheduler.note("commit", describe(transaction))
+        if disk.conditions.late_return:
+            runtime.scheduler.hold_up(disk.return_takes())
+        else:
+            runtime.scheduler.switch()
+
+
+def _check_ascending(logs: Sequence[Log]) -> None:
+    previous = 0
+    for log in logs:
+        if not previous < log.index <= LARGEST_INDEX:
+            raise ConfigError(f"entry {log.index} cannot follow entry {previous}: indexes ascend from 1")
+        previous = log.index
+
+
+def _check_key(key: bytes) -> None:
+    if len(key) > LARGEST_KEY_BYTES:
+        raise ConfigError(
+            f"a key of {len(key)} bytes is too long for the store: use at most {LARGEST_KEY_BYTES}"
+        )
+
+
+class SnapshotReader(io.BytesIO):
+    """The bytes of a snapshot; knows which one."""
+
+    def __init__(self, stored: StoredSnapshot) -> None:
+        super().__init__(stored.data)
+        self.meta = stored.meta
+
+
+class DraftReader(io.BytesIO):
+    """The bytes of what is no snapshot yet; ``meta`` says where it is to stand."""
+
+    def __init__(self, data: bytes, meta: SnapshotMeta) -> None:
+        super().__init__(data)
+        self.meta = meta
+
+
+class SimSnapshotStore(SnapshotStore):
+    """One incarnation's handle of the snapshots on a ``SimDisk``; every call is a switch point."""
+
+    def __init__(self, disk: SimDisk, runtime: SimRuntime) -> None:
+        self._disk = disk
+        self._runtime = runtime
+
+    def create(
+        self,
+        version: int,
+        index: int,
+        term: int,
+        configuration: Configuration,
+        configuration_index: int,
+        transport: Transport,
+    ) -> SnapshotSink:
+        self._runtime.enter()
+        if version != VERSION:
+            raise ConfigError(f"snapshot version {version!r} cannot be written: it must be {VERSION}")
+        self._runtime.scheduler.hold_up(self._disk.beginning_takes())
+        self._disk.snapshots_begun += 1
+        id = f"{term}-{index}-{self._disk.snapshots_begun}"
+        meta = SnapshotMeta(id, index, term, configuration, configuration_index, 0, version)
+        return _SimSink(self._disk, self._runtime, meta)
+
+    def list(self) -> Sequence[SnapshotMeta]:
+        self._runtime.enter()
+        return [stored.meta for stored in self._disk.snapshots]
+
+    def open(self, id: str) -> tuple[SnapshotMeta, BinaryIO]:
+        self._runtime.enter()
+        for stored in self._disk.snapshots:
+            if stored.meta.id == id:
+                if stored.is_damaged:
+                    raise CorruptStoreError(f"the snapshot {id} on {self._disk.server}'s disk is damaged")
+                return stored.meta, SnapshotReader(stored)
+        raise RaftError(f"there is no snapshot {id!r} on {self._disk.server}'s disk")
+
+
+class _SimSink(SnapshotSink):
+    def __init__(self, disk: SimDisk, runtime: SimRuntime, meta: SnapshotMeta) -> None:
+        self._disk = disk
+        self._runtime = runtime
+        self._meta = meta
+        self._parts: list[bytes] = []
+        self._is_over = self._is_cancelled = False
+
+    @property
+    def id(self) -> str:
+        return self._meta.id
+
+    def write(self, data: bytes) -> int:
+        self._runtime.enter()
+        if self._is_over:
+            raise StorageError(f"the snapshot {self.id} is closed or cancelled")
+        if self._disk.is_full:
+            raise StoreFullError(f"no room for a snapshot on {self._disk.server}'s disk")
+        self._parts.append(bytes(data))
+        return len(data)
+
+    def read_back(self) -> BinaryIO:
+        self._runtime.enter()
+        if self._is_over:
+            raise StorageError(f"the snapshot {self.id} is closed or cancelled")
+        return DraftReader(b"".join(self._parts), self._meta)
+
+    def close(self) -> None:
+        disk, runtime = self._disk, self._runtime
+        runtime.enter()
+        if self._is_cancelled:
+            raise RaftError(f"the snapshot {self.id} was cancelled")
+        if self._is_over:
+            return
+        self._is_over = True
+        data, meta = b"".join(self._parts), self._meta
+        stored = StoredSnapshot(replace(meta, size=len(data), lineage=self.lineage), data)
+        if disk.is_full:
+            raise StoreFullError(f"no room for a snapshot on {disk.server}'s disk")
+        disk.closing.append(stored)
+        runtime.scheduler.hold_up(disk.commit_takes())
+        if stored not in disk.closing or disk.draws(disk.conditions.io_error):
+            if stored in disk.closing:
+                disk.settle_snapshot(stored)
+            raise StorageError(
+                f"input/output error on {disk.server}'s disk: the snapshot may or may not be there"
+            )
+        disk.closing.remove(stored)
+        disk.keep_snapshot(stored, _RETAIN)
+        runtime.scheduler.note("snapshot", meta.id, len(data))
+        runtime.scheduler.switch()
+
+    def cancel(self) -> None:
+        self._runtime.enter()
+        if not self._is_over:
+            self._is_over = self._is_cancelled = True
+            self._parts.clear()

@@ -1,1 +1,0 @@
-"""What a simulated cluster lives in: scheduler, clock, network, disks, clients."""

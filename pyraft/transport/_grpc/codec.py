@@ -1,0 +1,420 @@
+"""Protobuf bytes <-> messages, as github.com/Jille/raft-grpc-transport writes them.
+
+The table of all calls, and the small messages; wire_entries.py and wire_snapshots.py have the large ones.  Only
+they import generated code.
+
+Snapshots as protobuf: what is said of one, its pieces, and the answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from ...configuration import (
+    Configuration,
+    decode_configuration,
+    decode_peers,
+    encode_configuration,
+    encode_peers,
+)
+from ...errors import CorruptStoreError, TransportError
+from ...log import uvarint
+from ...messages import (
+    AppendEntriesRequest,
+    AskRequest,
+    AskResponse,
+    InstallSnapshotRequest,
+    InstallSnapshotResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    Request,
+    RequestPreVoteRequest,
+    RequestPreVoteResponse,
+    RequestVoteRequest,
+    RequestVoteResponse,
+    Response,
+    StandingRequest,
+    StandingResponse,
+    TimeoutNowRequest,
+    TimeoutNowResponse,
+)
+from .. import raft_transport_pb2 as pb
+from .entries import (
+    decode_append_entries,
+    decode_append_entries_response,
+    encode_append_entries,
+    encode_append_entries_response,
+    header_field,
+    header_message,
+    header_of,
+    parse,
+)
+
+_LARGEST_SNAPSHOT_BYTES = 2**60
+"""An exbibyte: no disk holds that, so whoever announces more is mistaken."""
+_NEWEST_SNAPSHOT_VERSION = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    """One call: the path it has on the wire, and its codecs.
+
+    Decoders raise TransportError for bytes that are not the message, and nothing else.
+    """
+
+    service: str
+    name: str
+    encode_request: Callable[[Any], bytes]
+    decode_request: Callable[[bytes], Request]
+    encode_response: Callable[[Any], bytes]
+    decode_response: Callable[[bytes], Response]
+
+    @property
+    def path(self) -> str:
+        return f"/{self.service}/{self.name}"
+
+    @property
+    def is_ours(self) -> bool:
+        """True for those that Go does not know."""
+        return self.service == _OURS
+
+
+# ── votes ──
+
+
+def _encode_vote_request(request: RequestVoteRequest) -> bytes:
+    return pb.RequestVoteRequest(
+        rpc_header=header_message(request.header),
+        term=request.term,
+        candidate=request.header.addr.encode(),
+        last_log_index=request.last_log_index,
+        last_log_term=request.last_log_term,
+        leadership_transfer=request.leadership_transfer,
+        lineage=request.lineage,
+    ).SerializeToString()
+
+
+def _decode_vote_request(data: bytes) -> RequestVoteRequest:
+    message = parse(pb.RequestVoteRequest, data)
+    return RequestVoteRequest(
+        header_of(message, message.candidate),
+        message.term,
+        message.last_log_index,
+        message.last_log_term,
+        message.leadership_transfer,
+        message.lineage,
+    )
+
+
+def _encode_vote_response(response: RequestVoteResponse) -> bytes:
+    return pb.RequestVoteResponse(
+        rpc_header=header_message(response.header), term=response.term, granted=response.granted
+    ).SerializeToString()
+
+
+def _decode_vote_response(data: bytes) -> RequestVoteResponse:
+    message = parse(pb.RequestVoteResponse, data)
+    return RequestVoteResponse(header_of(message), message.term, message.granted)
+
+
+def _encode_pre_vote_request(request: RequestPreVoteRequest) -> bytes:
+    return pb.RequestPreVoteRequest(
+        rpc_header=header_message(request.header),
+        term=request.term,
+        last_log_index=request.last_log_index,
+        last_log_term=request.last_log_term,
+        lineage=request.lineage,
+    ).SerializeToString()
+
+
+def _decode_pre_vote_request(data: bytes) -> RequestPreVoteRequest:
+    message = parse(pb.RequestPreVoteRequest, data)
+    return RequestPreVoteRequest(
+        header_of(message), message.term, message.last_log_index, message.last_log_term, message.lineage
+    )
+
+
+def _encode_pre_vote_response(response: RequestPreVoteResponse) -> bytes:
+    return pb.RequestPreVoteResponse(
+        rpc_header=header_message(response.header), term=response.term, granted=response.granted
+    ).SerializeToString()
+
+
+def _decode_pre_vote_response(data: bytes) -> RequestPreVoteResponse:
+    message = parse(pb.RequestPreVoteResponse, data)
+    return RequestPreVoteResponse(header_of(message), message.term, message.granted)
+
+
+# ── the rest ──
+
+
+def _encode_header_only(message: TimeoutNowResponse | ReadIndexRequest) -> bytes:
+    return header_field(message.header)
+
+
+def _encode_timeout_now_request(request: TimeoutNowRequest) -> bytes:
+    return pb.TimeoutNowRequest(
+        rpc_header=header_message(request.header), term=request.term
+    ).SerializeToString()
+
+
+def _decode_timeout_now_request(data: bytes) -> TimeoutNowRequest:
+    message = parse(pb.TimeoutNowRequest, data)
+    return TimeoutNowRequest(header_of(message), message.term)
+
+
+def _decode_timeout_now_response(data: bytes) -> TimeoutNowResponse:
+    return TimeoutNowResponse(header_of(parse(pb.TimeoutNowResponse, data)))
+
+
+def _encode_standing_request(request: StandingRequest) -> bytes:
+    return pb.StandingRequest(
+        rpc_header=header_message(request.header), first_members=_encode_members(request.first_members)
+    ).SerializeToString()
+
+
+def _decode_standing_request(data: bytes) -> StandingRequest:
+    message = parse(pb.StandingRequest, data)
+    return StandingRequest(header_of(message), _decode_members(message.first_members))
+
+
+def _encode_standing_response(response: StandingResponse) -> bytes:
+    return pb.StandingResponse(
+        rpc_header=header_message(response.header),
+        term=response.term,
+        last_log=response.last_log,
+        configuration=encode_configuration(response.configuration),
+        first_members=_encode_members(response.first_members),
+    ).SerializeToString()
+
+
+def _decode_standing_response(data: bytes) -> StandingResponse:
+    message = parse(pb.StandingResponse, data)
+    return StandingResponse(
+        header_of(message),
+        message.term,
+        message.last_log,
+        _decode_members(message.configuration),
+        _decode_members(message.first_members),
+    )
+
+
+def _encode_members(members: Configuration) -> bytes:
+    return encode_configuration(members) if members.servers else b""
+
+
+def _decode_members(data: bytes) -> Configuration:
+    try:
+        return decode_configuration(data) if data else Configuration()
+    except CorruptStoreError as error:
+        raise TransportError(f"a configuration that cannot be read: {error}") from error
+
+
+def _decode_read_index_request(data: bytes) -> ReadIndexRequest:
+    return ReadIndexRequest(header_of(parse(pb.ReadIndexRequest, data)))
+
+
+def _encode_read_index_response(response: ReadIndexResponse) -> bytes:
+    return pb.ReadIndexResponse(
+        rpc_header=header_message(response.header), term=response.term, index=response.index
+    ).SerializeToString()
+
+
+def _decode_read_index_response(data: bytes) -> ReadIndexResponse:
+    message = parse(pb.ReadIndexResponse, data)
+    return ReadIndexResponse(header_of(message), message.term, message.index)
+
+
+def _encode_ask_request(request: AskRequest) -> bytes:
+    return pb.AskRequest(
+        rpc_header=header_message(request.header), data=request.data, to=request.to
+    ).SerializeToString()
+
+
+def _decode_ask_request(data: bytes) -> AskRequest:
+    message = parse(pb.AskRequest, data)
+    return AskRequest(header_of(message), message.to, message.data)
+
+
+def _encode_ask_response(response: AskResponse) -> bytes:
+    return pb.AskResponse(
+        rpc_header=header_message(response.header), data=response.data, refusal=response.refusal
+    ).SerializeToString()
+
+
+def _decode_ask_response(data: bytes) -> AskResponse:
+    message = parse(pb.AskResponse, data)
+    return AskResponse(header_of(message), message.data, message.refusal)
+
+
+INSTALL_SNAPSHOT = "InstallSnapshot"
+"""The name of the call, in the service of Go's."""
+
+
+_RAFT, _OURS = "RaftTransport", "PyRaft"
+
+PIPELINE = Method(
+    _RAFT,
+    "AppendEntriesPipeline",
+    encode_append_entries,
+    decode_append_entries,
+    encode_append_entries_response,
+    decode_append_entries_response,
+)
+"""A stream in both directions, answered in order."""
+
+METHODS: dict[type[Request], Method] = {
+    AppendEntriesRequest: Method(
+        _RAFT,
+        "AppendEntries",
+        encode_append_entries,
+        decode_append_entries,
+        encode_append_entries_response,
+        decode_append_entries_response,
+    ),
+    RequestVoteRequest: Method(
+        _RAFT,
+        "RequestVote",
+        _encode_vote_request,
+        _decode_vote_request,
+        _encode_vote_response,
+        _decode_vote_response,
+    ),
+    RequestPreVoteRequest: Method(
+        _RAFT,
+        "RequestPreVote",
+        _encode_pre_vote_request,
+        _decode_pre_vote_request,
+        _encode_pre_vote_response,
+        _decode_pre_vote_response,
+    ),
+    TimeoutNowRequest: Method(
+        _RAFT,
+        "TimeoutNow",
+        _encode_timeout_now_request,
+        _decode_timeout_now_request,
+        _encode_header_only,
+        _decode_timeout_now_response,
+    ),
+    StandingRequest: Method(
+        _OURS,
+        "Standing",
+        _encode_standing_request,
+        _decode_standing_request,
+        _encode_standing_response,
+        _decode_standing_response,
+    ),
+    ReadIndexRequest: Method(
+        _OURS,
+        "ReadIndex",
+        _encode_header_only,
+        _decode_read_index_request,
+        _encode_read_index_response,
+        _decode_read_index_response,
+    ),
+    AskRequest: Method(
+        _OURS,
+        "Ask",
+        _encode_ask_request,
+        _decode_ask_request,
+        _encode_ask_response,
+        _decode_ask_response,
+    ),
+}
+"""The calls with one request and one response, by the type of the request."""
+
+
+def encode_install_snapshot(request: InstallSnapshotRequest) -> bytes:
+    """The first message of the stream.
+
+    Raises:
+        TransportError: no snapshot can have that size.
+    """
+    check_size(request.size)
+    with_configuration = request.snapshot_version > 0
+    return pb.InstallSnapshotRequest(
+        rpc_header=header_message(request.header),
+        term=request.term,
+        leader=request.header.addr.encode(),
+        last_log_index=request.last_log_index,
+        last_log_term=request.last_log_term,
+        peers=encode_peers(request.configuration),
+        configuration=encode_configuration(request.configuration) if with_configuration else b"",
+        configuration_index=request.configuration_index if with_configuration else 0,
+        size=request.size,
+        snapshot_version=request.snapshot_version,
+        lineage=request.lineage,
+    ).SerializeToString()
+
+
+def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]:
+    """The first message of the stream: the request, and the snapshot's first bytes (may be none).
+
+    Raises:
+        TransportError: the bytes are not the message, or announce what cannot be.
+    """
+    message = parse(pb.InstallSnapshotRequest, data)
+    check_size(message.size)
+    if not 0 <= message.snapshot_version <= _NEWEST_SNAPSHOT_VERSION:
+        raise TransportError(
+            f"a snapshot of the unknown version {message.snapshot_version}: "
+            f"the sender runs a newer version; update this server"
+        )
+    # Version 0 is older than configurations: whoever is in it votes, as of the snapshot's index.
+    has_configuration = message.snapshot_version > 0
+    try:
+        configuration = (
+            decode_configuration(message.configuration) if has_configuration else decode_peers(message.peers)
+        )
+    except CorruptStoreError as error:
+        what = "configuration" if has_configuration else "peers"
+        raise TransportError(f"failed to decode {what}: {error}") from error
+    request = InstallSnapshotRequest(
+        header_of(message, message.leader),
+        message.term,
+        message.last_log_index,
+        message.last_log_term,
+        configuration,
+        message.configuration_index if has_configuration else message.last_log_index,
+        message.size,
+        message.snapshot_version,
+        message.lineage,
+    )
+    return request, message.data
+
+
+def encode_snapshot_chunk(data: bytes) -> bytes:
+    """A later message of the stream."""
+    return b"\x52" + uvarint(len(data)) + data
+
+
+def decode_snapshot_chunk(data: bytes) -> bytes:
+    """What a later message of the stream carries.
+
+    Raises:
+        TransportError: the bytes are not the message.
+    """
+    chunk: bytes = parse(pb.InstallSnapshotRequest, data).data
+    return chunk
+
+
+def encode_install_snapshot_response(response: InstallSnapshotResponse) -> bytes:
+    return pb.InstallSnapshotResponse(
+        rpc_header=header_message(response.header),
+        term=response.term,
+        success=response.success,
+        foreign=response.foreign,
+    ).SerializeToString()
+
+
+def decode_install_snapshot_response(data: bytes) -> InstallSnapshotResponse:
+    """Raises TransportError: the bytes are not the message."""
+    message = parse(pb.InstallSnapshotResponse, data)
+    return InstallSnapshotResponse(header_of(message), message.term, message.success, message.foreign)
+
+
+def check_size(size: int) -> None:
+    if not 0 <= size <= _LARGEST_SNAPSHOT_BYTES:
+        raise TransportError(f"a snapshot of {size} bytes cannot be: this request is damaged")

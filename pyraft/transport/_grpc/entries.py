@@ -1,0 +1,173 @@
+"""AppendEntries as protobuf, which is the bulk of all traffic.
+
+Entries have been encoded already, by the leader that appended them.  So a request is put
+together from bytes: its own fields around the joined entries.  The receiver parses it
+twice: once for the fields, once with a twin message in which entries are plain bytes,
+because those are what it stores.
+
+The fields that every message of the gRPC transport has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import chain
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from ...errors import TransportError
+from ...log import Log, LogType, uvarint
+from ...messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
+from .. import raft_transport_pb2 as pb
+
+_LEAST_ENTRY_BYTES = 6
+"""An entry with an index and a term takes that much of a message at least."""
+_FREE_ENTRIES = 256
+_LOG_TYPES = {int(member): member for member in LogType}
+
+_LONGEST_NAMES = 4096
+"""Bytes of a server's id and address together."""
+
+
+@lru_cache(maxsize=4096)
+def _entry_prefix(length: int) -> bytes:
+    return b"\x32" + uvarint(length)
+
+
+def encode_append_entries(request: AppendEntriesRequest) -> bytes:
+    address = request.header.addr.encode()
+    parts = [header_field(request.header)]
+    if request.term:
+        parts.append(b"\x10" + uvarint(request.term))
+    if address:
+        parts.append(b"\x1a" + uvarint(len(address)) + address)
+    if request.prev_log_entry:
+        parts.append(b"\x20" + uvarint(request.prev_log_entry))
+    if request.prev_log_term:
+        parts.append(b"\x28" + uvarint(request.prev_log_term))
+    if request.entries:
+        entries = [log.encoded for log in request.entries]
+        parts += chain.from_iterable(zip(map(_entry_prefix, map(len, entries)), entries, strict=True))
+    if request.leader_commit_index:
+        parts.append(b"\x38" + uvarint(request.leader_commit_index))
+    if request.lineage:
+        parts.append(LINEAGE + uvarint(len(request.lineage)) + request.lineage)
+    if request.lease:
+        parts.append(_LEASE + uvarint(request.lease))
+    return b"".join(parts)
+
+
+def decode_append_entries(data: bytes) -> AppendEntriesRequest:
+    raw = _raw_entries(data)
+    message = parse(pb.AppendEntriesRequest, data)
+    entries: Sequence[Log] = ()
+    if raw:
+        try:
+            entries = [
+                Log(e.index, e.term, _LOG_TYPES[e.type], e.data, e.extensions, None, encoded)
+                for e, encoded in zip(message.entries, raw, strict=True)
+            ]
+        except KeyError as unknown:
+            raise TransportError(
+                f"an entry of the unknown type {unknown}: the sender runs a newer version; update this server"
+            ) from unknown
+    return AppendEntriesRequest(
+        header_of(message, message.leader),
+        message.term,
+        message.prev_log_entry,
+        message.prev_log_term,
+        entries,
+        message.leader_commit_index,
+        message.lineage,
+        message.lease,
+    )
+
+
+def _raw_entries(data: bytes) -> Sequence[bytes]:
+    """The entries as they came.  Counted before they are read: an empty one takes two bytes there, and 150 here."""
+    entries: Sequence[bytes] = parse(pb.RawEntries, data, "AppendEntriesRequest").entries
+    if (len(entries) - _FREE_ENTRIES) * _LEAST_ENTRY_BYTES > len(data):
+        raise TransportError(f"{len(entries)} entries in {len(data)} bytes: this request is damaged")
+    return entries
+
+
+_LEASE = uvarint(1002 << 3)
+_HINT_INDEX, _HINT_TERM, _FOREIGN = uvarint(1001 << 3), uvarint(1002 << 3), uvarint(1003 << 3)
+_PROMISED_MS = uvarint(1004 << 3)
+
+
+def encode_append_entries_response(response: AppendEntriesResponse) -> bytes:
+    parts = [header_field(response.header)]
+    if response.term:
+        parts.append(b"\x10" + uvarint(response.term))
+    if response.last_log:
+        parts.append(b"\x18" + uvarint(response.last_log))
+    if response.success:
+        parts.append(b"\x20\x01")
+    if response.no_retry_backoff:
+        parts.append(b"\x28\x01")
+    if response.hint_index:
+        parts.append(_HINT_INDEX + uvarint(response.hint_index))
+        parts.append(_HINT_TERM + uvarint(response.hint_term))
+    if response.foreign:
+        parts.append(_FOREIGN + b"\x01")
+    if response.promised_ms:
+        parts.append(_PROMISED_MS + uvarint(response.promised_ms))
+    return b"".join(parts)
+
+
+def decode_append_entries_response(data: bytes) -> AppendEntriesResponse:
+    message = parse(pb.AppendEntriesResponse, data)
+    return AppendEntriesResponse(
+        header_of(message),
+        message.term,
+        message.last_log,
+        message.success,
+        message.no_retry_backoff,
+        message.hint_index,
+        message.hint_term,
+        message.foreign,
+        message.promised_ms,
+    )
+
+
+@lru_cache(maxsize=256)
+def header_field(header: RpcHeader) -> bytes:
+    # Field 1 is written even if it is empty: a Go server that misses it panics.
+    encoded = header_message(header).SerializeToString()
+    return b"\x0a" + uvarint(len(encoded)) + encoded
+
+
+def header_message(header: RpcHeader) -> pb.RPCHeader:
+    return pb.RPCHeader(
+        protocol_version=header.protocol_version, id=header.id.encode(), addr=header.addr.encode()
+    )
+
+
+def header_of(message: Any, sender: bytes = b"") -> RpcHeader:
+    """Who sent ``message``; older servers name only an address, some only in a field of its own."""
+    header = message.rpc_header
+    return _header_values(header.id, header.addr or sender, header.protocol_version)
+
+
+@lru_cache(maxsize=256)
+def _header_values(id_: bytes, addr: bytes, protocol_version: int) -> RpcHeader:
+    if len(id_) + len(addr) > _LONGEST_NAMES:  # they are kept, and a peer could send others each time
+        raise TransportError(f"the sender's id and address have {len(id_) + len(addr)} bytes")
+    try:
+        return RpcHeader((id_ or addr).decode(), addr.decode(), protocol_version)
+    except UnicodeDecodeError as error:
+        raise TransportError(f"the sender's id or address is not UTF-8: {error}") from error
+
+
+def parse(kind: Any, data: bytes, name: str = "") -> Any:
+    try:
+        return kind.FromString(data)
+    except DecodeError as error:
+        name = name or kind.DESCRIPTOR.name
+        raise TransportError(f"{len(data)} bytes that are no {name}: {error}") from error
+
+
+LINEAGE = uvarint(1001 << 3 | 2)

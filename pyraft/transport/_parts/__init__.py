@@ -1,1 +1,0 @@
-"""Parts of the transports, for those alone."""

@@ -1,0 +1,1 @@
+"""Internals of ``TcpTransport``, which speaks hashicorp/raft's msgpack protocol."""

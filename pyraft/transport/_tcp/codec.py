@@ -1,0 +1,271 @@
+"""The bytes of hashicorp/raft's NetworkTransport: RPCs as msgpack, in the dialect of its Go library.
+
+A request is one byte for its type and a map; an answer is an error text ("" = none) and a map, or
+nil after an error.  The type byte is a msgpack number as well, so that a whole connection reads as
+one msgpack stream; only the bytes of a snapshot, which follow its request, are bare.
+
+Maps have all keys, in alphabetical order, the sender's header among them; text and bytes are one
+kind, empty ones nil.  Decoding takes what Go takes: any order, unknown and missing keys, newer
+string kinds, structs as arrays in Go's order of declaration.
+
+What only pyraft knows are extra keys, which Go skips, and types of RPC beyond Go's, on which
+a Go server closes the connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from ...errors import RaftError, TransportError
+from ...messages import (
+    AnyRequest,
+    AnyResponse,
+    AppendEntriesRequest,
+    AskRequest,
+    InstallSnapshotRequest,
+    ReadIndexRequest,
+    RequestPreVoteRequest,
+    RequestVoteRequest,
+    StandingRequest,
+    TimeoutNowRequest,
+    TimeoutNowResponse,
+)
+from .reader import MAX_MESSAGE_BYTES, MalformedError
+from .requests import (
+    decode_append_entries,
+    decode_ask_request,
+    decode_install_snapshot,
+    decode_pre_vote,
+    decode_standing_request,
+    decode_vote,
+    encode_append_entries,
+    encode_ask_request,
+    encode_header_only,
+    encode_install_snapshot,
+    encode_pre_vote,
+    encode_standing_request,
+    encode_timeout_now,
+    encode_vote,
+)
+from .responses import (
+    decode_append_response,
+    decode_ask_response,
+    decode_pre_vote_response,
+    decode_read_index_response,
+    decode_snapshot_response,
+    decode_standing_response,
+    decode_vote_response,
+    encode_append_response,
+    encode_ask_response,
+    encode_read_index_response,
+    encode_snapshot_response,
+    encode_standing_response,
+    encode_vote_response,
+)
+from .values import APPEND_FIELDS, HEADER_FIELDS, header_in, number_in, pack
+
+if TYPE_CHECKING:
+    from .reader import MessageReader
+    from .values import Fields
+
+# ── the calls ──
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One RPC: its type byte, and its codecs.
+
+    Decoders raise TransportError for fields that make no message, and nothing else.
+    """
+
+    number: int
+    name: str
+    encode_request: Callable[[Any], bytes]
+    decode_request: Callable[[Fields], Any]
+    request_fields: Sequence[bytes]
+    """As Go declares them."""
+    encode_response: Callable[[Any], bytes]
+    decode_response: Callable[[Fields], Any]
+    response_fields: Sequence[bytes]
+
+    @property
+    def is_ours(self) -> bool:
+        """True for those that Go does not know."""
+        return self.number > 4
+
+    @property
+    def is_newer(self) -> bool:
+        """True for those that earlier versions of pyraft do not know either."""
+        return self.number >= 0x72
+
+    @property
+    def may_be_unknown(self) -> bool:
+        """True for those on which some Go server hangs up: pre-votes came with Go's 1.7."""
+        return self.number >= 4
+
+
+_VOTE_FIELDS = (b"LastLogIndex", b"LastLogTerm")
+_SNAPSHOT_FIELDS = (
+    *HEADER_FIELDS,
+    b"SnapshotVersion",
+    b"Term",
+    b"Leader",
+    *_VOTE_FIELDS,
+    b"Peers",
+    b"Configuration",
+    b"ConfigurationIndex",
+    b"Size",
+)
+
+_CALLS: dict[type[Any], Call] = {
+    AppendEntriesRequest: Call(
+        0,
+        "AppendEntries",
+        encode_append_entries,
+        decode_append_entries,
+        APPEND_FIELDS,
+        encode_append_response,
+        decode_append_response,
+        (*HEADER_FIELDS, b"Term", b"LastLog", b"Success", b"NoRetryBackoff"),
+    ),
+    RequestVoteRequest: Call(
+        1,
+        "RequestVote",
+        encode_vote,
+        decode_vote,
+        (*HEADER_FIELDS, b"Term", b"Candidate", *_VOTE_FIELDS, b"LeadershipTransfer"),
+        encode_vote_response,
+        decode_vote_response,
+        (*HEADER_FIELDS, b"Term", b"Peers", b"Granted"),
+    ),
+    InstallSnapshotRequest: Call(
+        2,
+        "InstallSnapshot",
+        encode_install_snapshot,
+        decode_install_snapshot,
+        _SNAPSHOT_FIELDS,
+        encode_snapshot_response,
+        decode_snapshot_response,
+        (*HEADER_FIELDS, b"Term", b"Success"),
+    ),
+    TimeoutNowRequest: Call(
+        3,
+        "TimeoutNow",
+        encode_timeout_now,
+        lambda fields: TimeoutNowRequest(header_in(fields), number_in(fields, b"Term")),
+        HEADER_FIELDS,
+        encode_header_only,
+        lambda fields: TimeoutNowResponse(header_in(fields)),
+        HEADER_FIELDS,
+    ),
+    RequestPreVoteRequest: Call(
+        4,
+        "RequestPreVote",
+        encode_pre_vote,
+        decode_pre_vote,
+        (*HEADER_FIELDS, b"Term", *_VOTE_FIELDS),
+        encode_vote_response,
+        decode_pre_vote_response,
+        (*HEADER_FIELDS, b"Term", b"Granted"),
+    ),
+    StandingRequest: Call(
+        0x70,
+        "Standing",
+        encode_standing_request,
+        decode_standing_request,
+        HEADER_FIELDS,
+        encode_standing_response,
+        decode_standing_response,
+        (*HEADER_FIELDS, b"Term", b"LastLog", b"Configuration"),
+    ),
+    ReadIndexRequest: Call(
+        0x71,
+        "ReadIndex",
+        encode_header_only,
+        lambda fields: ReadIndexRequest(header_in(fields)),
+        HEADER_FIELDS,
+        encode_read_index_response,
+        decode_read_index_response,
+        (*HEADER_FIELDS, b"Term", b"Index"),
+    ),
+    AskRequest: Call(
+        0x72,
+        "Ask",
+        encode_ask_request,
+        decode_ask_request,
+        (*HEADER_FIELDS, b"Data", b"To"),
+        encode_ask_response,
+        decode_ask_response,
+        (*HEADER_FIELDS, b"Data", b"Refusal"),
+    ),
+}
+_BY_NUMBER = {call.number: call for call in _CALLS.values()}
+
+APPEND_ENTRIES = _CALLS[AppendEntriesRequest]
+INSTALL_SNAPSHOT = _CALLS[InstallSnapshotRequest]
+
+
+def call_of(request: AnyRequest) -> Call:
+    """How ``request`` is sent."""
+    return _CALLS[type(request)]
+
+
+def encode_request(request: AnyRequest) -> bytes:
+    """The bytes of ``request``, its type's in front.
+
+    Raises:
+        TransportError: more than one message can carry.
+    """
+    call = _CALLS[type(request)]
+    if call is INSTALL_SNAPSHOT:
+        return call.encode_request(request)
+    data = bytes((call.number,)) + call.encode_request(request)
+    if len(data) > MAX_MESSAGE_BYTES:
+        raise TransportError(f"{call.name}: {len(data)} bytes are more than one message can carry")
+    return data
+
+
+def read_request(reader: MessageReader) -> tuple[Call, Fields]:
+    """Which call comes next, and its fields, to be decoded by ``Call.decode_request``.
+
+    Raises:
+        MalformedError: the bytes are no request that this version knows.
+    """
+    number = reader.value()
+    call = _BY_NUMBER.get(number) if type(number) is int else None
+    if call is None:
+        raise MalformedError(f"unknown rpc type {number!r:.60}")
+    if call is APPEND_ENTRIES:
+        return call, reader.append_entries()
+    return call, reader.fields(call.request_fields)
+
+
+def encode_answer(call: Call, answer: AnyResponse | RaftError) -> bytes:
+    """The bytes of an answer to ``call``: no error and a struct, or an error and no struct."""
+    if isinstance(answer, RaftError):
+        return pack(str(answer) or type(answer).__name__) + b"\xc0"
+    return b"\xa0" + call.encode_response(answer)
+
+
+def read_answer(reader: MessageReader, call: Call) -> Any:
+    """The next answer.
+
+    Returns:
+        The response, or the text of the error that the peer answered instead.
+
+    Raises:
+        MalformedError: the bytes are no answer.
+        TransportError: its fields are not those of the response.
+    """
+    error, value = reader.value(), reader.value()
+    if error:
+        if not isinstance(error, bytes):
+            raise MalformedError(f"{error!r:.60} where the text of an error should be")
+        return error.decode(errors="replace")
+    if isinstance(value, list):
+        value = dict(zip(call.response_fields, value, strict=False))
+    if not isinstance(value, dict):
+        raise MalformedError(f"{value!r:.60} where an answer should be")
+    return call.decode_response(value)

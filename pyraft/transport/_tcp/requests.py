@@ -1,0 +1,339 @@
+"""Each kind of request as Go's msgpack, and back.
+
+Entries in Go's msgpack, one by one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from ...configuration import decode_configuration, decode_peers, encode_configuration, encode_peers
+from ...errors import CorruptStoreError, TransportError
+from ...log import EntryEncoder, Log, LogType
+from ...messages import (
+    AppendEntriesRequest,
+    AskRequest,
+    InstallSnapshotRequest,
+    ReadIndexRequest,
+    RequestPreVoteRequest,
+    RequestVoteRequest,
+    StandingRequest,
+    TimeoutNowRequest,
+    TimeoutNowResponse,
+)
+from .entries import pack_entries
+from .reader import MalformedError, reader_of
+from .responses import first_members_in, members_in
+from .values import (
+    LOG_FIELDS,
+    bytes_in,
+    decode_time,
+    encode_time,
+    header_in,
+    header_map,
+    lineage_in,
+    number_in,
+    pack,
+    pack_int,
+    truth_in,
+)
+
+if TYPE_CHECKING:
+    from .values import Fields
+
+_LARGEST_SNAPSHOT_BYTES = 2**60
+_NEWEST_SNAPSHOT_VERSION = 1
+
+_LOG_TYPES = {int(member): member for member in LogType}
+
+
+def encode_append_entries(request: AppendEntriesRequest) -> bytes:
+    header = request.header
+    addr = pack(header.addr or None)
+    # As Go does, where only nil makes a heartbeat.
+    entries = (
+        b"\xc0" if request.is_heartbeat else pack_entries(request.entries, encode_log, encode_time, pack)
+    )
+    lineage = _APPEND_LINEAGE + pack(request.lineage) if request.lineage else b""
+    lease = _APPEND_LEASE + pack(request.lease) if request.lease else b""
+    return b"".join(
+        (
+            _APPEND_MAPS[bool(lineage) + bool(lease)],
+            addr,
+            _APPEND_ENTRIES,
+            entries,
+            _APPEND_ID,
+            pack(header.id or None),
+            _APPEND_LEADER,
+            addr,
+            _APPEND_COMMIT,
+            pack(request.leader_commit_index),
+            lease,
+            lineage,
+            _APPEND_PREV_ENTRY,
+            pack(request.prev_log_entry),
+            _APPEND_PREV_TERM,
+            pack(request.prev_log_term),
+            _APPEND_VERSION,
+            pack(header.protocol_version),
+            _APPEND_TERM,
+            pack(request.term),
+        )
+    )
+
+
+_APPEND_MAPS = tuple(
+    bytes((size,)) + pack("Addr") for size in (0x89, 0x8A, 0x8B)
+)  # with 0, 1 and 2 of these:
+_APPEND_LEASE, _APPEND_LINEAGE = pack("Lease"), pack("Lineage")  # keys that only pyraft has
+_APPEND_ENTRIES, _APPEND_ID, _APPEND_LEADER, _APPEND_COMMIT, _APPEND_PREV_ENTRY, _APPEND_PREV_TERM = map(
+    pack, ("Entries", "ID", "Leader", "LeaderCommitIndex", "PrevLogEntry", "PrevLogTerm")
+)
+_APPEND_VERSION, _APPEND_TERM = pack("ProtocolVersion"), pack("Term")
+
+
+def decode_append_entries(fields: Fields) -> AppendEntriesRequest:
+    return AppendEntriesRequest(
+        header_in(fields, b"Leader"),
+        number_in(fields, b"Term"),
+        number_in(fields, b"PrevLogEntry"),
+        number_in(fields, b"PrevLogTerm"),
+        decode_entries(fields.get(b"Entries") or ()),
+        number_in(fields, b"LeaderCommitIndex"),
+        bytes_in(fields, b"Lineage"),
+        number_in(fields, b"Lease") if b"Lease" in fields else 0,  # few have it, and calls cost
+    )
+
+
+def encode_vote(request: RequestVoteRequest) -> bytes:
+    header = request.header
+    addr = header.addr or None
+    return pack(
+        {
+            "Addr": addr,
+            "Candidate": addr,
+            "ID": header.id or None,
+            "LastLogIndex": request.last_log_index,
+            "LastLogTerm": request.last_log_term,
+            "LeadershipTransfer": request.leadership_transfer,
+            **lineage_in(request),
+            "ProtocolVersion": header.protocol_version,
+            "Term": request.term,
+        }
+    )
+
+
+def decode_vote(fields: Fields) -> RequestVoteRequest:
+    return RequestVoteRequest(
+        header_in(fields, b"Candidate"),
+        number_in(fields, b"Term"),
+        number_in(fields, b"LastLogIndex"),
+        number_in(fields, b"LastLogTerm"),
+        truth_in(fields, b"LeadershipTransfer"),
+        bytes_in(fields, b"Lineage"),
+    )
+
+
+def encode_pre_vote(request: RequestPreVoteRequest) -> bytes:
+    header = request.header
+    return pack(
+        {
+            "Addr": header.addr or None,
+            "ID": header.id or None,
+            "LastLogIndex": request.last_log_index,
+            "LastLogTerm": request.last_log_term,
+            **lineage_in(request),
+            "ProtocolVersion": header.protocol_version,
+            "Term": request.term,
+        }
+    )
+
+
+def decode_pre_vote(fields: Fields) -> RequestPreVoteRequest:
+    return RequestPreVoteRequest(
+        header_in(fields),
+        number_in(fields, b"Term"),
+        number_in(fields, b"LastLogIndex"),
+        number_in(fields, b"LastLogTerm"),
+        bytes_in(fields, b"Lineage"),
+    )
+
+
+def encode_header_only(
+    message: TimeoutNowResponse | ReadIndexRequest | TimeoutNowRequest,
+) -> bytes:
+    return pack(header_map(message.header))
+
+
+def encode_timeout_now(request: TimeoutNowRequest) -> bytes:
+    term = {"Term": request.term} if request.term else {}  # a key that only pyraft has
+    return pack({**header_map(request.header), **term})
+
+
+def encode_install_snapshot(request: InstallSnapshotRequest, takes_early_answer: bool = False) -> bytes:
+    """The request; the snapshot's bytes follow it.
+
+    Args:
+        takes_early_answer: say (to pyraft only) that an answer before the last byte will be heard.
+
+    Raises:
+        TransportError: no snapshot can have that size.
+    """
+    _check_size(request.size)
+    header = request.header
+    addr = header.addr or None
+    with_configuration = request.snapshot_version > 0
+    fields: list[tuple[str, Any]] = [
+        ("Addr", addr),
+        ("Configuration", encode_configuration(request.configuration) if with_configuration else None),
+        ("ConfigurationIndex", request.configuration_index if with_configuration else 0),
+        ("ID", header.id or None),
+        ("LastLogIndex", request.last_log_index),
+        ("LastLogTerm", request.last_log_term),
+        ("Leader", addr),
+        *([("Lineage", request.lineage)] if request.lineage else ()),
+        ("Peers", encode_peers(request.configuration)),
+        ("ProtocolVersion", header.protocol_version),
+    ]
+    later: list[tuple[str, Any]] = [("SnapshotVersion", request.snapshot_version)]
+    if takes_early_answer:
+        later.append(("TakesEarlyAnswer", True))
+    later.append(("Term", request.term))
+    count = len(fields) + 1 + len(later)
+    parts = [bytes((0x80 | count,)) if count < 16 else b"\xde" + count.to_bytes(2, "big")]
+    parts += [pack(name) + pack(value) for name, value in fields]
+    parts.append(pack("Size") + pack_int(request.size))
+    parts += [pack(name) + pack(value) for name, value in later]
+    return b"\x02" + b"".join(parts)
+
+
+def decode_install_snapshot(fields: Fields) -> InstallSnapshotRequest:
+    """Raises TransportError: this is no such request, or it announces what cannot be."""
+    version, size = number_in(fields, b"SnapshotVersion"), number_in(fields, b"Size")
+    _check_size(size)
+    if version > _NEWEST_SNAPSHOT_VERSION:
+        raise TransportError(
+            f"a snapshot of the unknown version {version}: the sender runs a newer version; update this server"
+        )
+    # Version 0 is older than configurations: whoever is in it votes, as of the snapshot's index.
+    try:
+        configuration = (
+            decode_configuration(bytes_in(fields, b"Configuration"))
+            if version
+            else decode_peers(bytes_in(fields, b"Peers"))
+        )
+    except CorruptStoreError as error:
+        raise TransportError(
+            f"failed to decode {'configuration' if version else 'peers'}: {error}"
+        ) from error
+    last_log_index = number_in(fields, b"LastLogIndex")
+    return InstallSnapshotRequest(
+        header_in(fields, b"Leader"),
+        number_in(fields, b"Term"),
+        last_log_index,
+        number_in(fields, b"LastLogTerm"),
+        configuration,
+        number_in(fields, b"ConfigurationIndex") if version else last_log_index,
+        size,
+        version,
+        bytes_in(fields, b"Lineage"),
+    )
+
+
+def size_of_snapshot(fields: Fields) -> int:
+    """How many bytes follow the request.
+
+    Raises:
+        MalformedError: it does not say so.
+    """
+    try:
+        size = number_in(fields, b"Size")
+        _check_size(size)
+    except TransportError as error:
+        raise MalformedError(str(error)) from error
+    return size
+
+
+def takes_early_answer(fields: Fields) -> bool:
+    """Whether the sender of a snapshot hears an answer before its last byte.  Go's does not."""
+    return fields.get(b"TakesEarlyAnswer") is True
+
+
+def _check_size(size: int) -> None:
+    if not 0 <= size <= _LARGEST_SNAPSHOT_BYTES:
+        raise TransportError(f"a snapshot of {size} bytes cannot be: this request is damaged")
+
+
+def encode_standing_request(request: StandingRequest) -> bytes:
+    return pack(dict(sorted((header_map(request.header) | first_members_in(request.first_members)).items())))
+
+
+def decode_standing_request(fields: Fields) -> StandingRequest:
+    return StandingRequest(header_in(fields), members_in(fields, b"FirstMembers"))
+
+
+def encode_ask_request(request: AskRequest) -> bytes:
+    header = request.header
+    return pack(
+        {
+            "Addr": header.addr or None,
+            "Data": request.data or None,
+            "ID": header.id or None,
+            "ProtocolVersion": header.protocol_version,
+            "To": request.to or None,
+        }
+    )
+
+
+def decode_ask_request(fields: Fields) -> AskRequest:
+    return AskRequest(
+        header_in(fields), bytes_in(fields, b"To").decode(errors="replace"), bytes_in(fields, b"Data")
+    )
+
+
+def encode_log(log: Log) -> bytes:
+    """Go's bytes for one entry."""
+    return pack(_log_map(log))
+
+
+def decode_log(data: bytes) -> Log:
+    """Raises TransportError: the bytes are no entry."""
+    return decode_entries([reader_of(data).fields(LOG_FIELDS)])[0]
+
+
+def _log_map(log: Log) -> dict[str, Any]:
+    return {
+        "AppendedAt": encode_time(log.appended_at),
+        "Data": log.data or None,
+        "Extensions": log.extensions or None,
+        "Index": log.index,
+        "Term": log.term,
+        "Type": log.type,
+    }
+
+
+def decode_entries(entries: Sequence[Fields | Log]) -> list[Log]:
+    """The entries; their protobuf bytes, which the disk wants, are made here, once, unless they are there."""
+    logs = []
+    common: tuple[int, int] | None = None
+    encode: EntryEncoder
+    for fields in entries:
+        if isinstance(fields, Log):
+            logs.append(fields)
+            continue
+        index, term = number_in(fields, b"Index"), number_in(fields, b"Term")
+        data, extensions = bytes_in(fields, b"Data"), bytes_in(fields, b"Extensions")
+        appended_at = decode_time(fields.get(b"AppendedAt"))
+        kind = _LOG_TYPES.get(number_in(fields, b"Type"))
+        if kind is None:
+            raise TransportError(
+                f"an entry of the unknown type {fields[b'Type']}: "
+                f"the sender runs a newer version; update this server"
+            )
+        if common != (term, appended_at):
+            common = (term, appended_at)
+            encode = EntryEncoder(term, appended_at)
+        encoded = encode(index, kind, data, extensions)
+        logs.append(Log(index, term, kind, data, extensions, appended_at, encoded))
+    return logs

@@ -1,0 +1,245 @@
+"""Raft over TCP, the side that is called: one connection's requests, answered in order, and snapshots that come in."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections import deque
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from ...errors import RaftError, TransportError
+from ...messages import AnyResponse, InstallSnapshotResponse
+from ...runtime.threads import Signal
+from .._snapshot_stream import PATIENCE_SECONDS
+from ..base import IncomingRpc
+from .codec import INSTALL_SNAPSHOT, Call, encode_answer, read_request
+from .connection import Connection
+from .reader import MalformedError, MessageReader
+from .requests import decode_install_snapshot, size_of_snapshot, takes_early_answer
+from .values import Fields
+
+if TYPE_CHECKING:
+    from ..tcp_transport import TcpTransport
+
+_log = logging.getLogger(__name__)
+
+
+MAX_INBOUND_SNAPSHOTS = 4
+_MAX_UNANSWERED = 64
+_MAX_UNANSWERED_BYTES = 16 * 1024 * 1024
+"""An inbound connection is not read further while that much of it waits for the handler."""
+_DRAIN_BYTES = 256 * 1024
+_LAST_WORDS_SECONDS = 5.0
+"""How long a sender that was answered early may take to hang up."""
+
+
+class _Pending:
+    """A request of a connection, and its answer once there is one."""
+
+    __slots__ = ("_inbound", "answer", "call", "size_bytes")
+
+    def __init__(self, inbound: Inbound, call: Call, size_bytes: int) -> None:
+        self._inbound = inbound
+        self.call = call
+        self.size_bytes = size_bytes
+        self.answer: AnyResponse | RaftError | None = None
+
+    def respond(self, answer: AnyResponse | RaftError) -> None:
+        if self.answer is None:
+            self.answer = answer
+            self._inbound.flush()
+
+
+class Inbound:
+    """A connection from another server."""
+
+    def __init__(self, transport: TcpTransport, sock: socket.socket, name: str) -> None:
+        self.name = name
+        self.connection = transport._connection(sock)
+        self._transport = transport
+        self._reader = MessageReader(self._fill)
+        self._lock = transport._runtime.lock()
+        self._line: deque[_Pending] = deque()
+        self._line_bytes = 0
+        self._room: Signal | None = None
+        self._ended = False
+
+    def run(self) -> None:
+        """Serve it until it ends.  On a thread of its own."""
+        try:
+            if not self._is_welcome():
+                return
+            while self._reader.begin():
+                call, fields = read_request(self._reader)
+                self._transport._inbound.name(self, self.name)
+                if call is INSTALL_SNAPSHOT:
+                    if not self._take_snapshot(fields):
+                        return
+                else:
+                    self._hand_over(call, fields)
+                    self._wait_for_room()
+        except MalformedError as error:
+            if not self._ended:
+                _log.warning("closed a connection from=%s: %s", self.name, error)
+        except OSError:
+            pass  # the peer has gone
+        except Exception:
+            _log.exception("a connection failed from=%s", self.name)
+        finally:
+            self.end()
+            self.connection.close()
+            self._transport._inbound.drop(self)
+
+    def _is_welcome(self) -> bool:
+        """Whether it has shown a certificate, where one is wanted."""
+        try:
+            self.connection.handshake(self._transport._runtime.now() + self._transport._timeout)
+        except OSError as error:
+            if not self._ended:
+                _log.warning("refused a connection from=%s: %s", self.name, error)
+            return False
+        return True
+
+    def end(self) -> None:
+        self._ended = True
+        self.connection.abort()
+        with self._lock:
+            if self._room is not None:
+                self._room.set()
+
+    def fail(self, error: RaftError) -> None:
+        self.end()
+
+    def is_ended(self) -> bool:
+        return self._ended
+
+    def flush(self) -> None:
+        """Send the answers that have no unanswered request before them."""
+        with self._lock:
+            while self._line:
+                pending = self._line[0]
+                if pending.answer is None:
+                    break
+                self._line.popleft()
+                self._line_bytes -= pending.size_bytes
+                self.connection.put(encode_answer(pending.call, pending.answer))
+            if self._room is not None and not self._is_full():
+                self._room.set()
+
+    def _fill(self, in_message: bool) -> bytes:
+        while True:
+            try:
+                return self.connection.receive(self._transport._timeout)
+            except TimeoutError as error:
+                if in_message:
+                    raise MalformedError(f"half a message, and {error}") from error
+
+    def _enqueue(self, call: Call, size_bytes: int) -> _Pending:
+        pending = _Pending(self, call, size_bytes)
+        with self._lock:
+            self._line.append(pending)
+            self._line_bytes += size_bytes
+        return pending
+
+    def _hand_over(self, call: Call, fields: Fields) -> None:
+        """Give a request to the handler, which answers when it likes."""
+        size_bytes = self._reader.message_bytes
+        pending = self._enqueue(call, size_bytes)
+        try:
+            request = call.decode_request(fields)
+        except TransportError as error:
+            pending.respond(TransportError(f"{call.name}: {error}"))
+            return
+        self._transport._deliver(call.name, IncomingRpc(request, pending.respond, size_bytes, self.is_ended))
+
+    def _wait_for_room(self) -> None:
+        if not self._is_full():
+            return
+        with self._lock:
+            if not self._is_full() or self._ended:
+                return
+            room = self._room = self._transport._runtime.signal()
+        room.wait()
+        self._room = None
+
+    def _is_full(self) -> bool:
+        return len(self._line) >= _MAX_UNANSWERED or self._line_bytes >= _MAX_UNANSWERED_BYTES
+
+    def _take_snapshot(self, fields: Fields) -> bool:
+        """Let the handler read the bytes that follow; False: no other request can follow them."""
+        body = Body(self.connection, self._reader, size_of_snapshot(fields))
+        pending = self._enqueue(INSTALL_SNAPSHOT, 0)
+        try:
+            answer = self._receive_snapshot(fields, body)
+        finally:
+            self._transport._snapshots.drop(body)
+        if not takes_early_answer(fields):
+            body.drain()  # it listens only once it has sent everything
+        if body.broken:
+            return False
+        pending.respond(answer)
+        if body.left:
+            body.drain(_LAST_WORDS_SECONDS)
+        return not body.left
+
+    def _receive_snapshot(self, fields: Fields, body: Body) -> InstallSnapshotResponse | RaftError:
+        try:
+            request = decode_install_snapshot(fields)
+            if not self._transport._snapshots.admit(body):
+                return TransportError(f"{MAX_INBOUND_SNAPSHOTS} snapshots are coming in")
+            self._transport._snapshots.name(body, request.header.id)
+        except RaftError as error:
+            return error
+        return self._transport._deliver_snapshot(INSTALL_SNAPSHOT.name, request, body)
+
+
+class Body:
+    """The bytes of a snapshot, bare on the connection; a ``SnapshotSource`` for the handler."""
+
+    def __init__(self, connection: Connection, reader: MessageReader, size: int) -> None:
+        self.left = size
+        self.broken = False
+        self._connection = connection
+        self._reader = reader
+        self._size = size
+        self._why = ""
+
+    def read(self, max_bytes: int) -> bytes:
+        """See ``SnapshotSource.read``."""
+        if max_bytes < 1:
+            raise ValueError(f"max_bytes={max_bytes}: read at least one byte")
+        return self._read(max_bytes, PATIENCE_SECONDS)
+
+    def _read(self, max_bytes: int, patience: float) -> bytes:
+        if self.left == 0:
+            return b""
+        wanted = min(max_bytes, self.left, _DRAIN_BYTES)
+        try:
+            data = b"" if self.broken else self._reader.raw(wanted)
+            if not data and not self.broken:
+                data = self._connection.receive(patience, wanted)
+            reason = "" if data else "short read"
+        except OSError as error:
+            data, reason = b"", str(error)
+        if not data:
+            self.broken = True
+            self._why = self._why or reason
+            raise TransportError(
+                f"the snapshot's stream broke after {self._size - self.left} of {self._size} bytes: {self._why}"
+            )
+        self.left -= len(data)
+        return data
+
+    def drain(self, patience: float = PATIENCE_SECONDS) -> None:
+        """Read what is left, for the sake of the sender."""
+        with suppress(TransportError):
+            while self._read(_DRAIN_BYTES, patience):
+                pass
+
+    def end(self) -> None:
+        self.fail(TransportError("other senders need the room"))
+
+    def fail(self, error: RaftError) -> None:
+        self._why = str(error)
+        self._connection.abort()
