@@ -19,12 +19,13 @@ VENV_PY_ABS := $(if $(filter /%,$(VENV)),$(VENV_PY),$(CURDIR)/$(VENV_PY))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-tcp check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop format proto docs bench bench-peers bench-all bench-compare env clean
+.PHONY: help demo test test-fast test-tcp check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop format proto docs bench bench-peers bench-all bench-compare env clean
 .SUFFIXES:
 
 help:
 	@echo 'make demo         run three servers, stop the leader, and watch the others go on'
 	@echo 'make test         run all tests           (ARGS="-k election -x" goes to pytest)'
+	@echo 'make test-fast    run the unit tests and a few simulated seeds (about a minute)'
 	@echo 'make test-tcp     the tests of whole clusters once more, over TCP (two minutes)'
 	@echo 'make check        everything else that must hold: the six checks below'
 	@echo '  make lint         formatting and lint'
@@ -76,6 +77,12 @@ WORKERS = $$(($$(getconf _NPROCESSORS_ONLN) * 3 / 2))
 test: $(STAMP)
 	$(VENV_PY) -m pytest -n $(WORKERS) --dist worksteal $(ARGS)
 
+# Unit tests and a few simulated seeds, without real clusters. Takes about a minute on two cores.
+FAST_TESTS = tests/unit tests/paper tests/hashicorp tests/project tests/sim/smoke tests/released/test_signatures.py
+
+test-fast: $(STAMP)
+	$(VENV_PY) -m pytest -n $(WORKERS) --dist worksteal -q -m 'not slow' $(FAST_TESTS) $(ARGS)
+
 # What clusters of several servers do, with TCP between them instead of memory.
 test-tcp: $(STAMP)
 	CLUSTERS_OVER=tcp $(VENV_PY) -m pytest -n auto --dist worksteal -q tests/integration $(ARGS)
@@ -90,7 +97,7 @@ types: $(STAMP)
 	$(VENV_PY) -m mypy
 
 layers: $(STAMP)
-	$(VENV_PY) -m pytest -q tests/test_import_layers.py
+	$(VENV_PY) -m pytest -q tests/project/test_import_layers.py
 
 proto-check: $(STAMP)
 	PYTHON="$(VENV_PY_ABS)" protos/generate.sh --check
@@ -121,19 +128,19 @@ night: $(STAMP)
 	    --keep simulation-results/failed --resume simulation-results/night.json $(ARGS)
 
 mutants: $(STAMP)
-	$(VENV_PY) -m tests.sim.mutants $(ARGS)
+	$(VENV_PY) -m tests.mutation.simulated $(ARGS)
 
 # Bugs in what no simulator runs, found by the tests of single parts; half an hour.
 planted: $(STAMP)
-	$(VENV_PY) -m tests.planted $(ARGS)
+	$(VENV_PY) -m tests.mutation.planted $(ARGS)
 
 # What make test runs for a few seconds.
 workloads: $(STAMP)
-	$(VENV_PY) -m tests.workloads $(ARGS)
+	$(VENV_PY) -m tests.e2e.workloads $(ARGS)
 
 # What make test runs of it, and more; fails where there is no Go instead of skipping.
 interop: $(STAMP)
-	INTEROP_AT_LENGTH=1 $(VENV_PY) -m pytest tests/interop $(ARGS)
+	INTEROP_AT_LENGTH=1 $(VENV_PY) -m pytest tests/e2e/interop $(ARGS)
 
 format: $(STAMP)
 	$(VENV_PY) -m ruff format

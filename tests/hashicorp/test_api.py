@@ -26,9 +26,9 @@ from pyraft.messages import AppendEntriesRequest, InstallSnapshotRequest, RpcHea
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import entries as grpc_entries
-from tests.integration.clusters import ALONE, PATIENCE, Cluster, Gated, Recorder, alone, config, eventually
-from tests.logs import entries
-from tests.nodes import append_request, pre_vote_request, server, stage, vote_request
+from tests.support.clusters import ALONE, PATIENCE, Cluster, Gated, Recorder, alone, config, eventually
+from tests.support.logs import entries
+from tests.support.nodes import append_request, pre_vote_request, server, stage, vote_request
 
 CALM = 2.0
 """Seconds: an election timeout that a busy machine does not miss."""
@@ -509,7 +509,7 @@ NO_ENTRIES = ""
     ],
 )
 def test_the_append_entries_table(term, prev, sent, success, left):
-    from tests.logs import terms
+    from tests.support.logs import terms
 
     node = server("112", term=2)
 

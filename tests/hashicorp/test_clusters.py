@@ -37,8 +37,8 @@ from pyraft.messages import (
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import codec as wire_snapshots
-from tests.integration.clusters import PATIENCE, Cluster, config, eventually
-from tests.nodes import server
+from tests.support.clusters import PATIENCE, Cluster, config, eventually
+from tests.support.nodes import server
 
 CALM = 2.0
 """Seconds: an election timeout that a busy machine does not miss."""

@@ -17,7 +17,7 @@ from pyraft.core.rules.commitment import leader_commit_index
 from pyraft.core.rules.membership import Change, Configurations, MembershipChange, next_configuration
 from pyraft.core.state.events import PeerMatched
 from pyraft.futures import IndexFuture
-from tests.nodes import server, voters
+from tests.support.nodes import server, voters
 
 VOTER, NONVOTER, STAGING = Suffrage.VOTER, Suffrage.NONVOTER, Suffrage.STAGING
 

@@ -34,7 +34,7 @@ from pyraft.messages import (
     RpcHeader,
     TimeoutNowRequest,
 )
-from tests.nodes import (
+from tests.support.nodes import (
     PATIENCE,
     GatedFSM,
     StallingStore,

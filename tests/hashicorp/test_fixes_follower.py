@@ -18,9 +18,9 @@ from pyraft.log import LogType
 from pyraft.messages import InstallSnapshotRequest, InstallSnapshotResponse, RpcHeader, TimeoutNowRequest
 from pyraft.snapshots.base import SnapshotMeta
 from pyraft.transport.base import IncomingRpc
-from tests.compiled_core import replaces_a_part
-from tests.logs import entries, stored, terms
-from tests.nodes import (
+from tests.support.compiled_core import replaces_a_part
+from tests.support.logs import entries, stored, terms
+from tests.support.nodes import (
     S1_TO_S3,
     FailingStore,
     StallingStore,
@@ -31,7 +31,7 @@ from tests.nodes import (
     stage,
     vote_request,
 )
-from tests.threads import in_thread
+from tests.support.threads import in_thread
 
 
 def following(leader="s2", drawn="111", term=3, **how):

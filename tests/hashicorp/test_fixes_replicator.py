@@ -20,9 +20,9 @@ from pyraft.futures import IndexFuture
 from pyraft.log import Log, LogType
 from pyraft.messages import AppendEntriesResponse, RpcHeader
 from pyraft.runtime.threads import ThreadRuntime
-from tests.compiled_core import replaces_a_part
-from tests.logs import entries, indexes, stored
-from tests.nodes import PATIENCE, eventually, server, voters
+from tests.support.compiled_core import replaces_a_part
+from tests.support.logs import entries, indexes, stored
+from tests.support.nodes import PATIENCE, eventually, server, voters
 
 LEADER, FOLLOWER = RpcHeader("n1", "n1"), RpcHeader("n2", "n2")
 NEVER = 3600.0

@@ -33,7 +33,7 @@ from pyraft.transport import InmemNetwork, InmemTransport
 from pyraft.transport import raft_transport_pb2 as pb
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import codec as wire_snapshots
-from tests.nodes import (
+from tests.support.nodes import (
     PATIENCE,
     S1_TO_S3,
     RecordingFSM,

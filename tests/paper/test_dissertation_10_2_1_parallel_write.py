@@ -2,8 +2,8 @@
 
 from pyraft import LeadershipLostError, RaftState, StorageError
 from pyraft.core.rules.commitment import leader_commit_index
-from tests.logs import entries, indexes, node_log
-from tests.nodes import PATIENCE, StallingStore, eventually, stage
+from tests.support.logs import entries, indexes, node_log
+from tests.support.nodes import PATIENCE, StallingStore, eventually, stage
 
 
 def test_followers_have_an_entry_before_the_leader_has_written_it_and_nothing_is_committed_then():

@@ -20,8 +20,8 @@ from pyraft.messages import (
     RpcHeader,
     TimeoutNowRequest,
 )
-from tests.leader_steps import Steps
-from tests.nodes import PATIENCE, S1_TO_S3, append_request, eventually, server, stage, vote_request
+from tests.support.leader_steps import Steps
+from tests.support.nodes import PATIENCE, S1_TO_S3, append_request, eventually, server, stage, vote_request
 
 
 @pytest.fixture

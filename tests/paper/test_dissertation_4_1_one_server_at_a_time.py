@@ -13,9 +13,18 @@ from pyraft.core.rules.election import is_elected
 from pyraft.core.rules.membership import Change, MembershipChange, next_configuration
 from pyraft.errors import EnqueueTimeoutError
 from pyraft.log import Log, LogType
-from tests.leader_steps import Steps
-from tests.logs import entries
-from tests.nodes import PATIENCE, S1_TO_S3, S1_TO_S5, append_request, eventually, server, stage, voters
+from tests.support.leader_steps import Steps
+from tests.support.logs import entries
+from tests.support.nodes import (
+    PATIENCE,
+    S1_TO_S3,
+    S1_TO_S5,
+    append_request,
+    eventually,
+    server,
+    stage,
+    voters,
+)
 
 
 def ids_of(configuration):

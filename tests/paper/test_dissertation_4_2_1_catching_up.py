@@ -7,7 +7,7 @@ import pytest
 from pyraft import Configuration, EnqueueTimeoutError, Suffrage
 from pyraft.configuration import Server
 from pyraft.core.rules.membership import Change
-from tests.leader_steps import Steps
+from tests.support.leader_steps import Steps
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from pyraft.core.rules.membership import Change
 from pyraft.core.state.events import VoteReceived
 from pyraft.log import Log, LogType
 from pyraft.messages import RequestVoteResponse, RpcHeader
-from tests.leader_steps import Steps
-from tests.nodes import append_request, server, voters
+from tests.support.leader_steps import Steps
+from tests.support.nodes import append_request, server, voters
 
 GOING = [Change.REMOVE_SERVER, Change.DEMOTE_VOTER]
 S2_AND_S3 = voters("s2", "s3")

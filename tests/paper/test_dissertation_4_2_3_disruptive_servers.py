@@ -11,9 +11,17 @@ from pyraft.core.rules.membership import Change
 from pyraft.errors import CorruptStoreError, TransportError
 from pyraft.messages import AppendEntriesRequest, InstallSnapshotRequest, RpcHeader
 from pyraft.transport.base import IncomingRpc
-from tests.leader_steps import Steps
-from tests.logs import entries
-from tests.nodes import S1_TO_S3, append_request, pre_vote_request, server, stage, vote_request, voters
+from tests.support.leader_steps import Steps
+from tests.support.logs import entries
+from tests.support.nodes import (
+    S1_TO_S3,
+    append_request,
+    pre_vote_request,
+    server,
+    stage,
+    vote_request,
+    voters,
+)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from pyraft.configuration import encode_configuration
 from pyraft.core.roles.follower import Follower
 from pyraft.core.rpc_handlers import on_append_entries, on_request_vote
 from pyraft.log import Log, LogType
-from tests.nodes import PATIENCE, S1_TO_S3, append_request, server, stage, vote_request, voters
+from tests.support.nodes import PATIENCE, S1_TO_S3, append_request, server, stage, vote_request, voters
 
 
 def newcomer():

@@ -13,7 +13,7 @@ from pyraft.configuration import Server
 from pyraft.log import Log, LogType
 from pyraft.messages import InstallSnapshotRequest, RpcHeader
 from pyraft.snapshots import InmemSnapshotStore
-from tests.nodes import (
+from tests.support.nodes import (
     PATIENCE,
     S1_TO_S3,
     S1_TO_S5,

@@ -18,8 +18,17 @@ from pyraft.messages import (
     RpcHeader,
 )
 from pyraft.transport.base import IncomingRpc
-from tests.leader_steps import Steps
-from tests.nodes import PATIENCE, S1_TO_S3, S1_TO_S5, GatedFSM, append_request, eventually, server, stage
+from tests.support.leader_steps import Steps
+from tests.support.nodes import (
+    PATIENCE,
+    S1_TO_S3,
+    S1_TO_S5,
+    GatedFSM,
+    append_request,
+    eventually,
+    server,
+    stage,
+)
 
 
 class Reads(Steps):

@@ -8,8 +8,16 @@ from pyraft.core.rules.election import Ballot, Newborn, would_vote
 from pyraft.errors import TransportError, UnsupportedProtocolError
 from pyraft.messages import RequestPreVoteRequest, RequestPreVoteResponse, RequestVoteRequest
 from pyraft.transport import InmemTransport
-from tests.logs import end_of
-from tests.nodes import S1_TO_S3, FailingStore, append_request, eventually, pre_vote_request, server, stage
+from tests.support.logs import end_of
+from tests.support.nodes import (
+    S1_TO_S3,
+    FailingStore,
+    append_request,
+    eventually,
+    pre_vote_request,
+    server,
+    stage,
+)
 
 IMPATIENT = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_timeout=0.02)
 

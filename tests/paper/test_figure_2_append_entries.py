@@ -9,8 +9,8 @@ from pyraft.core.state.node_state import RaftState
 from pyraft.errors import CorruptStoreError, StorageError, TransportError, UnsupportedProtocolError
 from pyraft.log import Log, LogType
 from pyraft.messages import AppendEntriesRequest, RpcHeader
-from tests.logs import entries, node_log, terms
-from tests.nodes import FailingStore, append_request, restarted, server
+from tests.support.logs import entries, node_log, terms
+from tests.support.nodes import FailingStore, append_request, restarted, server
 
 
 def drawn(node):

@@ -8,8 +8,8 @@ from pyraft.core.rpc_handlers import answer_request, on_request_vote
 from pyraft.core.rules.election import Ballot, LogPosition, Newborn, decide_vote, grants
 from pyraft.core.state.node_state import load_ballot
 from pyraft.errors import StorageError
-from tests.logs import end_of
-from tests.nodes import S1_TO_S3, FailingStore, restarted, server, vote_request
+from tests.support.logs import end_of
+from tests.support.nodes import S1_TO_S3, FailingStore, restarted, server, vote_request
 
 
 def decide(ballot, own_log, candidate, term, candidate_log, configuration=S1_TO_S3):

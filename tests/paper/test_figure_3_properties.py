@@ -10,8 +10,8 @@ from pyraft.core.rpc_handlers import on_append_entries, on_request_vote
 from pyraft.core.rules.commitment import leader_commit_index
 from pyraft.core.rules.election import is_elected, majority
 from pyraft.errors import CorruptStoreError
-from tests.logs import end_of, entries, terms
-from tests.nodes import append_request, restarted, server, vote_request, voters
+from tests.support.logs import end_of, entries, terms
+from tests.support.nodes import append_request, restarted, server, vote_request, voters
 
 NAMES = ["s1", "s2", "s3", "s4", "s5", "s6", "s7"]
 

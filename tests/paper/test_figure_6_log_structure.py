@@ -2,7 +2,7 @@
 
 from pyraft.core.rules.commitment import leader_commit_index
 from pyraft.core.rules.election import LogPosition
-from tests.logs import entries, node_log, terms
+from tests.support.logs import entries, node_log, terms
 
 LEADER = "11123333"
 FOLLOWERS = ["11123", "11123333", "11", "1112333"]

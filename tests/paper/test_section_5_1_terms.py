@@ -6,7 +6,14 @@ from pyraft.core.rpc_handlers import answer_request
 from pyraft.core.rules.election import Ballot
 from pyraft.core.state.node_state import load_ballot
 from pyraft.errors import CorruptStoreError, StorageError
-from tests.nodes import FailingStore, append_request, pre_vote_request, restarted, server, vote_request
+from tests.support.nodes import (
+    FailingStore,
+    append_request,
+    pre_vote_request,
+    restarted,
+    server,
+    vote_request,
+)
 
 
 @pytest.mark.parametrize(

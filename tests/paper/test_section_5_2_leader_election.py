@@ -19,15 +19,7 @@ from pyraft.messages import (
     RequestVoteResponse,
     RpcHeader,
 )
-from tests.nodes import (
-    S1_TO_S3,
-    S1_TO_S5,
-    append_request,
-    eventually,
-    server,
-    stage,
-    vote_request,
-)
+from tests.support.nodes import S1_TO_S3, S1_TO_S5, append_request, eventually, server, stage, vote_request
 
 IMPATIENT = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_timeout=0.02)
 

@@ -14,8 +14,8 @@ from pyraft.core.rules.replication import (
     next_index_after_hint,
     next_index_after_rejection,
 )
-from tests.logs import entries, node_log, terms
-from tests.nodes import append_request, server
+from tests.support.logs import entries, node_log, terms
+from tests.support.nodes import append_request, server
 
 FIGURE_7_LEADER = "1114455666"
 FIGURE_7_FOLLOWERS = {

@@ -7,8 +7,8 @@ import pytest
 from pyraft.core.rpc_handlers import on_request_vote
 from pyraft.core.rules.commitment import leader_commit_index
 from pyraft.core.rules.election import Ballot, decide_vote, grants, is_elected, majority
-from tests.logs import end_of
-from tests.nodes import S1_TO_S3, S1_TO_S5, server, vote_request
+from tests.support.logs import end_of
+from tests.support.nodes import S1_TO_S3, S1_TO_S5, server, vote_request
 
 # -- 5.4.1 election restriction --
 

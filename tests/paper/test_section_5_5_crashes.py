@@ -4,8 +4,16 @@ import pytest
 
 from pyraft.core.rpc_handlers import on_append_entries, on_request_vote
 from pyraft.messages import AppendEntriesRequest
-from tests.logs import entries, indexes, terms
-from tests.nodes import FailingStore, append_request, eventually, restarted, server, stage, vote_request
+from tests.support.logs import entries, indexes, terms
+from tests.support.nodes import (
+    FailingStore,
+    append_request,
+    eventually,
+    restarted,
+    server,
+    stage,
+    vote_request,
+)
 
 
 @pytest.mark.parametrize("times", [2, 5])

@@ -7,8 +7,8 @@ from pyraft.configuration import Configuration
 from pyraft.core.rpc_handlers import answer_heartbeat, on_append_entries, on_request_vote
 from pyraft.core.rules.election import LogPosition
 from pyraft.snapshots.base import SnapshotMeta
-from tests.logs import entries, node_log, terms
-from tests.nodes import append_request, server, vote_request
+from tests.support.logs import entries, node_log, terms
+from tests.support.nodes import append_request, server, vote_request
 
 
 def snapshot_of(index, term):
@@ -164,7 +164,7 @@ def test_entries_behind_a_snapshot_that_the_log_agrees_with_stay():
 )
 def test_a_restart_finishes_what_a_crash_left_between_snapshot_and_log(drawn, snapshot, left):
     from pyraft.core.state.node_log import NodeLog
-    from tests.logs import stored
+    from tests.support.logs import stored
 
     store = stored(drawn)
 

@@ -20,7 +20,7 @@ from tests.released.make_data import IDS, Ledger
 
 ARCHIVES = sorted((Path(__file__).parent / "data").glob("*.tar.xz"))
 BALLOT_OF_TERM_9 = "010000000000000009000000000000000000000000000000000000"
-GO = Path(__file__).parent.parent / "snapshots" / "golden"
+GO = Path(__file__).parents[1] / "unit" / "snapshots" / "golden"
 
 
 @pytest.fixture(params=ARCHIVES, ids=[path.name.partition(".")[0] for path in ARCHIVES])

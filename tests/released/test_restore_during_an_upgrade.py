@@ -8,12 +8,12 @@ import pytest
 
 from pyraft import Client
 from pyraft.cli.main import main
-from tests.integration.clusters import PATIENCE, eventually
-from tests.ports import free_ports
+from tests.e2e.cli.test_serve_processes import Process, is_ready
 from tests.released.make_data import IDS
 from tests.released.test_rolling_upgrade import PROJECT, code_of
-from tests.server.clusters import ask
-from tests.server.test_processes import Process, is_ready
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask
+from tests.support.ports import free_ports
 
 
 @pytest.mark.slow

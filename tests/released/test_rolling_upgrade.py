@@ -12,10 +12,10 @@ import pytest
 
 from pyraft import Client
 from pyraft.server.http.watch import Cursor, encode_cursor
-from tests.integration.clusters import PATIENCE, eventually
-from tests.ports import free_addresses, free_ports
+from tests.e2e.cli.test_serve_processes import Process, is_ready
 from tests.released.make_data import IDS, Server, write
-from tests.server.test_processes import Process, is_ready
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.ports import free_addresses, free_ports
 
 PROJECT = Path(__file__).parents[2]
 

@@ -14,8 +14,8 @@ nobody knows that it does unless runs stop there.  A window counts as hit when a
 durable, and its second one under way and not there afterwards.
 
 A simulated disk takes each step whole.  What is inside a step on a real one, the tests of the stores cut apart at
-every call: the journal's sectors and its way into LMDB (tests/logstore/test_journal.py, test_lmdb_store.py), and a
-snapshot's files, its rename and the flush of its folder (tests/snapshots/test_file_store_crashes.py).
+every call: the journal's sectors and its way into LMDB (tests/unit/logstore/test_journal.py, test_lmdb_store.py), and a
+snapshot's files, its rename and the flush of its folder (tests/unit/snapshots/test_file_store_crashes.py).
 """
 
 from __future__ import annotations

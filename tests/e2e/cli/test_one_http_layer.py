@@ -1,0 +1,76 @@
+"""``Client`` and the CLI share one HTTP layer, so they treat the same failure alike."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from pyraft import Client, OutcomeUnknownError
+from pyraft.cli import main
+from tests.e2e.cli.test_proxy_loses_a_response import BODIES, Proxy
+from tests.e2e.cli.test_requests import REFUSAL, proxy
+from tests.support.clusters import PATIENCE
+from tests.support.http_clusters import running
+from tests.support.ports import free_ports
+
+
+@pytest.mark.parametrize("status", [408, 429, 500, 502, 504])
+def test_a_read_fails_over_after_a_gateway_error(status, capsys):
+    with proxy(status) as broken, proxy(200, body=b"red") as working:
+        assert main(["get", "colour", "--servers", f"{broken},{working}"]) == 0
+    assert capsys.readouterr().out == "red"
+
+
+def test_a_watch_outlives_a_gateway_error(capsys):
+    with proxy(502, 429, 504, 400, body=REFUSAL) as place:
+        assert main(["watch", "--servers", place]) == 2
+    assert capsys.readouterr().err.count("It is tried again") == 1
+
+
+@pytest.mark.parametrize("status", [500, 504])
+def test_a_write_does_not_fail_over_when_the_server_reports_an_unknown_outcome(status):
+    with proxy(status, body=REFUSAL) as unsure, proxy(204) as working:
+        assert main(["put", "colour", "red", "--servers", f"{unsure},{working}"]) == 4
+
+
+def test_a_denial_is_final_when_the_other_servers_are_unreachable():
+    nobody = f"127.0.0.1:{free_ports(1)[0]}"
+    with proxy(401, body=REFUSAL) as denying:
+        for servers in (f"{denying},{nobody}", f"{nobody},{denying}"):
+            assert main(["get", "colour", "--servers", servers, "--timeout", "1"]) == 2
+
+
+def test_a_truncated_value_is_not_printed(capsys):
+    with proxy(200, body=b"half", missing=5) as place:
+        assert main(["get", "colour", "--servers", place, "--timeout", "0.1"]) == 3
+    assert not capsys.readouterr().out
+
+
+class LosingProxy(Proxy):
+    """Replaces the responses to a session's requests, but lets the session open."""
+
+    def respond(self, method, path, body, headers):
+        self.error = self.lost if path.startswith("/v1/sessions/") and method == "POST" else None
+        return super().respond(method, path, body, headers)
+
+
+@pytest.mark.parametrize("status", [400, 403, 413, 429, 503, 507])
+def test_a_client_does_not_take_an_imitated_rejection_for_a_no(tmp_path, status):
+    with running(tmp_path, 1) as (server,), LosingProxy(server).running() as lossy:
+        lossy.lost = None
+        with Client(lossy.address, follow=False, timeout=1.0) as client:
+            server.client().put("elected", b"").result(PATIENCE)
+            lossy.lost = status, BODIES["imitation"]
+            with pytest.raises(OutcomeUnknownError):
+                client.add("hits").result(PATIENCE)
+            lossy.lost = None
+            # Reusing the first command's number would return its stored result and drop this write.
+            assert client.add("hits", 10).result(PATIENCE) == 11
+
+
+def test_the_cli_starts_without_the_session_client_and_the_store():
+    late = {"pyraft.client.client", "pyraft.store", "pyraft.transport", "msgpack", "asyncio"}
+    probe = f"import sys, pyraft.cli.keys, pyraft.cli.members; print(*{late} & sys.modules.keys())"
+    assert not subprocess.check_output([sys.executable, "-c", probe]).split()

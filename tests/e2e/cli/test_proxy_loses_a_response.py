@@ -1,0 +1,163 @@
+"""A proxy forwards a write, loses the response, and returns an error of its own."""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from pyraft.cli import main
+from pyraft.server.http import protocol
+from tests.support.http_clusters import ask, running
+
+STATUSES = [200, 202, 302, 307, 400, 401, 403, 404, 405, 408, 409, 410, 412, 413, 421, 422, 429, 499]
+STATUSES += [500, 501, 502, 503, 504, 507, 524]
+BODIES = {
+    "empty": b"",
+    "page": b"<html>error</html>",
+    "gateway": b'{"error": "Service Unavailable", "message": "upstream reset"}',
+    "list": b'["error"]',
+    "imitation": b'{"error": "nothing was changed"}\n',
+    "replay": b'{"error": "nothing was changed", "receipt": "0123456789abcdef 503"}\n',
+}
+WRITES = [
+    ["put", "colour", "red"],
+    ["put", "colour", "red", "--expect", "0"],
+    ["put", "colour", "red", "--ttl", "60"],
+    ["delete", "colour"],
+    ["add", "hits"],
+    ["members", "add", "n2", "127.0.0.1:1", "--no-vote"],
+    ["members", "remove", "n2"],
+    ["members", "move", "n1", "127.0.0.1:1"],
+    ["members", "promote", "n1"],
+    ["members", "demote", "n1"],
+    ["members", "lead", "n1"],
+    ["restore", "a.backup", "--yes"],
+]
+
+
+class Proxy:
+    """Forwards to ``server``, and replaces the response to each write with ``error``, a status and a body.
+
+    Attributes:
+        forwards_writes: False drops writes instead, which the client cannot tell from a lost response.
+        is_old: Hide the request for a receipt, so that the server responds as the first release does.
+    """
+
+    def __init__(self, server):
+        self.server, self.writes = server, []
+        self.error, self.forwards_writes, self.is_old = None, True, False
+
+    def respond(self, method, path, body, headers):
+        if self.is_old:
+            path = re.sub(r"receipt=\w+", "", path)
+        is_write = method != "GET"
+        if is_write:
+            self.writes.append(path)
+        if self.forwards_writes or not is_write:
+            answer = ask(self.server, method, path, body, **headers)
+        if is_write and self.error:
+            return *self.error, {"content-type": "application/json", "x-content-type-options": "nosniff"}
+        kept = ("etag", "content-type", "pyraft-receipts")
+        return (
+            answer.status,
+            answer.body,
+            {name: answer.headers[name] for name in kept if name in answer.headers},
+        )
+
+    @contextmanager
+    def running(self):
+        proxy = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self):
+                body = self.rfile.read(int(self.headers.get("content-length", 0)))
+                conditions = {name: value for name, value in self.headers.items() if name.startswith("if-")}
+                status, content, headers = proxy.respond(self.command, self.path, body, conditions)
+                self.send_response(status)
+                for name, value in {**headers, "content-length": str(len(content))}.items():
+                    self.send_header(name, value)
+                self.end_headers()
+                self.wfile.write(content)
+
+            do_PUT = do_POST = do_DELETE = do_GET
+
+            def log_message(self, *arguments):
+                pass
+
+        with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as listener:
+            threading.Thread(target=listener.serve_forever, args=(0.01,), daemon=True).start()
+            self.address = f"127.0.0.1:{listener.server_port}"
+            try:
+                yield self
+            finally:
+                listener.shutdown()
+
+    def run(self, *arguments):
+        return main([*arguments, "--servers", self.address])
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("cluster"), 1) as (server,):
+        assert ask(server, "PUT", "/v1/keys/taken", b"x").status == 204
+        yield server
+
+
+@pytest.fixture
+def proxy(server):
+    with Proxy(server).running() as proxy:
+        yield proxy
+
+
+@pytest.mark.parametrize("kind", BODIES)
+def test_an_applied_write_is_not_repeated_and_its_outcome_is_unknown(proxy, server, kind):
+    for count, status in enumerate(STATUSES, 1):
+        proxy.error = status, BODIES[kind]
+        assert proxy.run("add", kind) == 4, status
+        assert ask(server, "GET", f"/v1/keys/{kind}").body == b"%d" % count
+
+
+@pytest.mark.parametrize("arguments", WRITES, ids=" ".join)
+def test_every_write_is_sent_once(proxy, arguments, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert proxy.run("backup", "a.backup") == 0
+    capsys.readouterr()
+    proxy.forwards_writes = False
+    for count, status in enumerate((200, 307, 401, 404, 412, 429, 503, 507), 1):
+        proxy.error = status, BODIES["imitation"]
+        assert (proxy.run(*arguments), len(proxy.writes)) == (4, count), status
+    assert not capsys.readouterr().out
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_the_servers_own_rejections_keep_their_exit_codes(proxy, is_old):
+    proxy.is_old = is_old
+    assert proxy.run("put", "taken", "y", "--expect", "0") == 1
+    assert proxy.run("delete", "missing") == 1
+    assert proxy.run("add", "taken") == 1
+    assert proxy.run("put", "short", "y", "--ttl", "0.001") == 2
+    assert proxy.run("put", "free", "y") == 0
+
+
+@pytest.mark.parametrize("status", [408, 429, 503])
+def test_a_write_to_an_old_server_is_not_repeated_either(proxy, status):
+    proxy.is_old, proxy.error = True, (status, BODIES["imitation"])
+    assert (proxy.run("add", "old"), len(proxy.writes)) == (4, 1)
+
+
+def test_a_server_with_too_many_connections_proves_that_it_rejected_the_write(server, monkeypatch, capsys):
+    monkeypatch.setattr(protocol, "MOST_CONNECTIONS", 0)
+    assert main(["add", "never", "--servers", server.clients, "--timeout", "0.3"]) == 3
+    assert "too many connections" in capsys.readouterr().err
+
+
+def test_only_a_client_that_asks_gets_a_receipt(server):
+    """Released clients take a rejection with any other key than ``error`` for a proxy's."""
+    assert [*ask(server, "DELETE", "/v1/keys/missing").json] == ["error"]
+    answer = ask(server, "DELETE", "/v1/keys/missing?receipt=0123456789abcdef")
+    assert json.loads(answer.body)["receipt"] == "0123456789abcdef 404"

@@ -1,0 +1,222 @@
+"""``pyraft serve`` as processes that are killed, one or all, while clients use any of them."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from http.client import HTTPException
+from pathlib import Path
+
+import pytest
+
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask
+from tests.support.ports import free_ports
+
+PROJECT = Path(__file__).parents[3]
+
+
+class Process:
+    """One server; the same line starts it each time.
+
+    Attributes:
+        code: the folder of the pyraft that it runs.
+    """
+
+    def __init__(self, root, id, clients, members, code=PROJECT):
+        self.code = code
+        self.clients = f"127.0.0.1:{clients}"
+        self.log = root / f"{id}.log"
+        named = ",".join(f"{id}=127.0.0.1:{port}" for id, port in members.items())
+        self.command = ["serve", str(root / id), "--id", id, "--clients", self.clients, "--members", named]
+        self.command.append("--until-eof")  # it never outlives the tests
+        self.process = None
+
+    def start(self):
+        with self.log.open("ab") as log:
+            command = [sys.executable, "-m", "pyraft", *self.command]
+            self.process = subprocess.Popen(
+                command,
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+                env=environment(
+                    PYTHONPATH=str(self.code), PYTHONSAFEPATH="1"
+                ),  # else it runs what is in our folder
+            )
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait(PATIENCE)
+        self.process.stdin.close()
+
+    def freeze(self):
+        """It keeps its memory and connections, and does nothing."""
+        self.process.send_signal(signal.SIGSTOP)
+
+    def thaw(self):
+        self.process.send_signal(signal.SIGCONT)
+
+
+def environment(**more):
+    return {**os.environ, "PYTHONPATH": str(PROJECT), **more}
+
+
+def pyraft(*arguments, servers=(), code=0, text=None):
+    """Run the command; what it printed."""
+    done = subprocess.run(
+        [sys.executable, "-m", "pyraft", *arguments],
+        input=text,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE * 2,
+        env=environment(PYRAFT_SERVERS=",".join(server.clients for server in servers) or "127.0.0.1:1"),
+    )
+    assert code in (None, done.returncode), f"{arguments}: {done.returncode}\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+@pytest.fixture
+def servers(tmp_path):
+    ports = free_ports(6)
+    members = {f"n{number}": port for number, port in enumerate(ports[:3], 1)}
+    servers = [Process(tmp_path, id, port, members) for id, port in zip(members, ports[3:], strict=True)]
+    for server in servers:
+        server.start()
+    yield servers
+    for server in servers:
+        server.kill()
+
+
+class Writer(threading.Thread):
+    """Writes numbers at any member, each once, and remembers which were acknowledged."""
+
+    def __init__(self, servers, name):
+        super().__init__(daemon=True)
+        self.servers = servers
+        self.prefix = name
+        self.acknowledged = []
+        self.go_on = True
+
+    def run(self):
+        number = 0
+        while self.go_on:
+            number += 1
+            server = self.servers[number % len(self.servers)]
+            try:
+                answer = ask(server, "PUT", f"/v1/keys/{self.prefix}/{number}?timeout=3", b"%d" % number)
+            except (OSError, HTTPException):
+                continue
+            if answer.status == 204:
+                self.acknowledged.append(number)
+
+
+def is_ready(server):
+    try:
+        return ask(server, "GET", "/v1/ready").status == 200
+    except (OSError, HTTPException):
+        return False
+
+
+@pytest.mark.slow
+def test_nothing_acknowledged_is_lost_when_the_leader_and_then_all_are_killed(servers):
+    writers = [Writer(servers, name) for name in "ab"]
+    for writer in writers:
+        writer.start()
+
+    def wait_for_writes(count=3):
+        wanted = [len(writer.acknowledged) + count for writer in writers]
+        eventually(
+            lambda: all(len(w.acknowledged) >= want for w, want in zip(writers, wanted, strict=True)),
+            "writes go on",
+        )
+
+    wait_for_writes()
+    status = json.loads(pyraft("status", "--json", servers=servers))
+    leader = next(
+        one
+        for one in servers
+        if one.clients
+        == next(member["clients"] for member in status["members"] if member["id"] == status["leader"])
+    )
+    leader.kill()
+    wait_for_writes()
+    for server in servers:
+        server.kill()
+    for server in servers:
+        server.start()
+    wait_for_writes()
+    servers[0].kill()
+    shutil.rmtree(servers[0].command[1])
+    servers[0].start()  # the same line, with an empty disk
+    wait_for_writes()
+    for writer in writers:
+        writer.go_on = False
+        writer.join(PATIENCE)
+    for server in servers:
+        eventually(lambda server=server: is_ready(server), "it has everything")
+        for writer in writers:
+            page = ask(server, "GET", f"/v1/keys?prefix={writer.prefix}/&limit=10000").json
+            assert "after" not in page
+            held = {int(entry["value"]) for entry in page["keys"]}
+            assert set(writer.acknowledged) <= held
+
+
+@pytest.mark.slow
+def test_the_command_says_what_became_of_it(servers):
+    eventually(lambda: json.loads(pyraft_status(servers))["healthy"], "it is healthy")
+    assert pyraft("put", "a b/é", "-", servers=servers, text="red\n") == ""
+    assert pyraft("get", "a b/é", servers=servers) == "red\n"
+    assert json.loads(pyraft("get", "a b/é", "--json", "--max-age", "9", servers=servers))["value"] == "red\n"
+    assert [json.loads(line)["key"] for line in pyraft("list", "--json", servers=servers).splitlines()] == [
+        "a b/é"
+    ]
+    pyraft("get", "nothing", servers=servers, code=1)
+    pyraft("put", "a b/é", "x", "--expect", "0", servers=servers, code=1)
+    pyraft("members", "remove", "n9", servers=servers, code=1)
+    pyraft("put", "", "x", servers=servers, code=2)
+    pyraft("get", servers=servers, code=2)
+    pyraft("status", "--timeout", "0.5", code=1)  # nobody is there
+    pyraft("put", "a", "x", "--timeout", "0.5", code=3)
+    follower = next(m for m in json.loads(pyraft_status(servers))["members"] if m["role"] == "follower")["id"]
+    pyraft("members", "lead", follower, servers=servers)
+    eventually(lambda: json.loads(pyraft_status(servers))["leader"] == follower, "all say who leads now")
+
+
+def pyraft_status(servers):
+    return subprocess.run(
+        [sys.executable, "-m", "pyraft", "status", "--json", "--servers", servers[0].clients],
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+        env=environment(),
+    ).stdout
+
+
+_SIGNAL_AT_A_BAD_TIME = """
+import signal, sys, threading
+from types import SimpleNamespace
+from pyraft.cli import serving
+from pyraft.cli.main import main
+
+class Event(threading.Event):
+    def wait(self, timeout=None):
+        with self._cond:  # as in the real one, for an instant
+            signal.raise_signal(signal.SIGTERM)
+        return super().wait(timeout)
+
+serving.threading = SimpleNamespace(Event=Event, Thread=threading.Thread)
+sys.exit(main(["serve", *sys.argv[1:]]))
+"""
+
+
+def test_a_server_ends_whenever_the_signal_comes(tmp_path):
+    (port,) = free_ports(1)
+    options = ["--id", "n1", "--address", f"127.0.0.1:{port}", "--clients", "127.0.0.1:0"]
+    command = [sys.executable, "-c", _SIGNAL_AT_A_BAD_TIME, str(tmp_path), *options]
+    assert subprocess.run(command, timeout=PATIENCE, stdout=subprocess.DEVNULL).returncode == 0

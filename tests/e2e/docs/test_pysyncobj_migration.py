@@ -1,0 +1,30 @@
+"""Run the example in docs/how-to/migrate-from-pysyncobj.md that copies the state of a PySyncObj cluster."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.docs.test_docs import blocks_of
+from tests.support.clusters import PATIENCE
+
+PROJECT = Path(__file__).parents[3]
+
+
+def test_the_state_is_copied(tmp_path):
+    pytest.importorskip("pysyncobj")
+    page = (PROJECT / "docs" / "how-to" / "migrate-from-pysyncobj.md").read_text(encoding="utf-8")
+    (program,) = [block.code for block in blocks_of(page, "page") if "import SyncObj" in block.code]
+    environment = {**os.environ, "PYTHONPATH": str(PROJECT)}
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=tmp_path,
+        env=environment,
+        capture_output=True,
+        timeout=2 * PATIENCE,
+    )
+    assert done.returncode == 0, done.stderr.decode()

@@ -1,0 +1,132 @@
+"""The first examples that a user runs: the README's quickstart and the tutorial's three-process counter."""
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from pyraft.server import Server
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.ports import free_addresses, free_ports
+
+PROJECT = Path(__file__).parents[3]
+README = (PROJECT / "README.md").read_text(encoding="utf-8")
+PROGRAM, CLIENT_PROGRAM = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+TUTORIAL = (PROJECT / "docs" / "tutorial" / "1-replicated-counter.md").read_text(encoding="utf-8")
+QUICKSTART = PROJECT / "examples" / "quickstart.py"
+EXAMPLE = PROJECT / "examples" / "first_cluster.py"
+
+
+class Terminal:
+    """One server, what is typed into it, and what it prints."""
+
+    def __init__(self, program, id):
+        self.printed = program.parent / f"{id}.printed"
+        with self.printed.open("wb") as printed:
+            self.process = subprocess.Popen(
+                [sys.executable, str(program), id],
+                stdin=subprocess.PIPE,
+                stdout=printed,
+                stderr=subprocess.DEVNULL,
+                cwd=program.parent,
+            )
+
+    def lines(self):
+        return self.printed.read_text(encoding="utf-8").splitlines()
+
+    def ask(self, number):
+        """Types the number, and returns the line that answers it."""
+        before = len(self.lines())
+        self.process.stdin.write(b"%d\n" % number)
+        self.process.stdin.flush()
+        eventually(lambda: len(self.lines()) > before, "an answer")
+        return self.lines()[before]
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait(30)
+
+
+def test_the_readme_shows_the_quickstart_file():
+    assert QUICKSTART.read_text(encoding="utf-8").endswith(PROGRAM)
+
+
+def test_the_quickstart_prints_what_the_readme_says(tmp_path):
+    program = PROGRAM
+    for number, port in enumerate(free_ports(3), 1):
+        program = program.replace(f"127.0.0.1:721{number}", f"127.0.0.1:{port}")
+
+    assert output_of(program, tmp_path) == "counter: 5\n"
+    assert 'python examples/quickstart.py      # prints "counter: 5"' in README
+
+
+def test_the_client_example_runs_against_a_server(tmp_path):
+    (address,) = free_addresses(1)
+    with Server(
+        tmp_path, id="n1", address=address, clients="127.0.0.1:0", bootstrap={"n1": address}
+    ) as server:
+        printed = output_of(CLIENT_PROGRAM.replace("127.0.0.1:7100", server.clients), tmp_path)
+
+        assert re.fullmatch(r"fencing token: \d+\n", printed)
+        assert server.client().get("colour").result().value == b"blue"
+
+
+def output_of(program, directory):
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=directory, capture_output=True, text=True, timeout=2 * PATIENCE
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_the_tutorial_has_the_three_command_lines():
+    for id in ("n1", "n2", "n3"):
+        assert f"\npython examples/first_cluster.py {id}\n" in TUTORIAL
+
+
+@pytest.mark.parametrize("given", [[], ["n4"]], ids=["nothing", "an unknown name"])
+def test_the_example_asks_which_server_it_is(given):
+    done = subprocess.run([sys.executable, EXAMPLE, *given], capture_output=True, text=True, check=False)
+
+    assert (done.returncode, done.stderr) == (
+        1,
+        "usage: first_cluster.py ID, where ID is one of: n1, n2, n3\n",
+    )
+
+
+@pytest.mark.slow
+def test_the_others_go_on_when_the_leader_is_killed_and_it_comes_back_with_an_empty_disk(tmp_path):
+    text = EXAMPLE.read_text(encoding="utf-8")
+    for number, port in enumerate(free_ports(3), 1):
+        text = text.replace(f"127.0.0.1:720{number}", f"127.0.0.1:{port}")
+    program = tmp_path / "first_cluster.py"
+    program.write_text(text, encoding="utf-8")
+    servers = {id: Terminal(program, id) for id in ("n1", "n2", "n3")}
+    try:
+        eventually(lambda: all(server.lines() for server in servers.values()), "each names the leader")
+        answers = {}
+
+        def somebody_counts(number):
+            """Asks all servers that run, again until one of them leads."""
+            answers.update({id: server.ask(number) for id, server in servers.items()})
+            return next((id for id, answer in answers.items() if answer.startswith("counter: ")), None)
+
+        leader = eventually(lambda: somebody_counts(5), "a leader adds")
+        assert answers[leader] == "counter: 5"
+        assert any(" is not the leader: send the command to " in answer for answer in answers.values())
+
+        servers.pop(leader).kill()
+        answers.clear()
+        second = eventually(lambda: somebody_counts(2), "the next leader adds")
+        assert answers[second] == "counter: 7"
+
+        shutil.rmtree(tmp_path / "data" / leader)
+        servers[leader] = Terminal(program, leader)
+        eventually(servers[leader].lines, "the lost disk is replaced")
+        assert servers[leader].lines()[0].startswith("leader: ")
+    finally:
+        for server in servers.values():
+            server.kill()

@@ -1,0 +1,259 @@
+"""Validate the files in examples/deploy and run clusters with the commands that they contain."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+import yaml
+
+from pyraft.cli.main import make_parser
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.ports import free_ports
+
+PROJECT = Path(__file__).parents[3]
+DEPLOY = PROJECT / "examples" / "deploy"
+UNIT = (DEPLOY / "pyraft.service").read_text()
+IMAGE = (DEPLOY / "Dockerfile").read_text()
+MANIFESTS = {
+    (item["kind"], item["metadata"]["name"]): item
+    for item in yaml.safe_load_all((DEPLOY / "statefulset.yaml").read_text())
+}
+SET = MANIFESTS["StatefulSet", "pyraft"]["spec"]
+POD = SET["template"]["spec"]
+CONTAINER = POD["containers"][0]
+PROGRAM = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m pyraft "$@"\n'
+
+
+@pytest.fixture
+def program(tmp_path):
+    """A wrapper script that stands in for the installed ``pyraft`` command."""
+    path = tmp_path / "bin" / "pyraft"
+    path.parent.mkdir()
+    path.write_text(PROGRAM)
+    path.chmod(0o755)
+    return path
+
+
+@pytest.fixture
+def tokens(tmp_path):
+    path = tmp_path / "tokens"
+    path.write_text(f"me admin {hashlib.sha256(b'secret').hexdigest()}\n")
+    return path
+
+
+def send(host, port, method, path, body=None):
+    """Return the response body, or None if the request fails."""
+    connection = HTTPConnection(host, port, timeout=PATIENCE)
+    try:
+        connection.request(method, path, body, {"Authorization": "Bearer secret"})
+        response = connection.getresponse()
+        text = response.read()
+        return text if response.status < 300 else None
+    except OSError:
+        return None
+    finally:
+        connection.close()
+
+
+def environment(**extra):
+    return {**os.environ, "PYTHONPATH": str(PROJECT), **extra}
+
+
+# systemd
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
+def test_unit_passes_systemd_verification(program, tmp_path):
+    unit = tmp_path / "pyraft.service"
+    unit.write_text(UNIT.replace("/opt/pyraft/bin/pyraft", str(program)))
+
+    done = subprocess.run(["systemd-analyze", "verify", str(unit)], capture_output=True, text=True)
+
+    warnings = [
+        line for line in done.stderr.splitlines() if "pyraft" in line
+    ]  # ignore warnings about the host's own units
+    assert warnings == []
+
+
+def expand_exec_start(settings):
+    """Expand ExecStart as systemd does: ``${NAME}`` is one word, and ``$NAME`` is split at whitespace."""
+    line = next(line for line in UNIT.splitlines() if line.startswith("ExecStart=")).removeprefix(
+        "ExecStart="
+    )
+    for word in line.split():
+        if word.startswith("$") and not word.startswith("${"):
+            yield from settings[word[1:]].split()
+        else:
+            yield re.sub(r"\$\{(\w+)\}", lambda name: settings[name[1]], word)
+
+
+def parse_settings(text):
+    return dict(line.split("=", 1) for line in text.splitlines() if line and not line.startswith("#"))
+
+
+def test_unit_starts_member_from_environment_file(program, tokens, tmp_path):
+    settings = parse_settings((DEPLOY / "member").read_text())
+    _, *arguments = expand_exec_start(settings)
+    options = make_parser().parse_args(arguments)
+    assert (options.id, options.members) == (settings["ID"], settings["CLUSTER"].removeprefix("--members "))
+
+    members, clients = free_ports(2)
+    settings |= {"CLIENTS": f"127.0.0.1:{clients}", "CLUSTER": f"--members n1=127.0.0.1:{members}"}
+    replacements = {
+        "/opt/pyraft/bin/pyraft": str(program),
+        "/var/lib/pyraft": str(tmp_path / "data"),
+        "0.0.0.0:7000": f"0.0.0.0:{members}",
+        "/etc/pyraft/tokens": str(tokens),
+    }
+    command = [replacements.get(word, word) for word in expand_exec_start(settings)]
+    with subprocess.Popen(command, env=environment(), stderr=subprocess.DEVNULL) as member:
+        try:
+            eventually(
+                lambda: send("127.0.0.1", clients, "PUT", "/v1/keys/a", b"b") is not None,
+                "the member accepts a write",
+            )
+            member.terminate()
+            assert member.wait(PATIENCE) == 0
+        finally:
+            member.kill()
+
+
+def test_commented_join_setting_is_valid():
+    text = (DEPLOY / "member").read_text()
+    settings = parse_settings(text.replace("\nCLUSTER=", "\n#").replace("\n#CLUSTER=", "\nCLUSTER="))
+
+    _, *arguments = expand_exec_start(settings)
+
+    options = make_parser().parse_args(arguments)
+    assert (options.members, options.join, options.advertise) == (None, "10.0.0.1:7000", "10.0.0.4:7000")
+
+
+# Docker
+
+
+def test_dockerfile_copies_existing_files_and_runs_pyraft():
+    copied = re.findall(r"^COPY (?!--from)(.+) \S+$", IMAGE, re.MULTILINE)
+    assert copied
+    assert [name for names in copied for name in names.split() if not (PROJECT / name).exists()] == []
+    assert 'ENTRYPOINT ["pyraft"]' in IMAGE
+    user = re.search(r"^USER (\d+)$", IMAGE, re.MULTILINE)
+    assert user is not None and int(user[1]) == POD["securityContext"]["runAsUser"]
+
+
+# Kubernetes
+
+
+def test_manifests_are_consistent():
+    service = MANIFESTS["Service", SET["serviceName"]]["spec"]
+    assert (service["clusterIP"], service["publishNotReadyAddresses"]) == ("None", True)
+    assert SET["podManagementPolicy"] == "Parallel"
+    labels = SET["template"]["metadata"]["labels"]
+    ports = {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
+    for (kind, _), item in MANIFESTS.items():
+        if kind == "Service":
+            assert item["spec"]["selector"] == labels
+            assert all(ports[port["name"]] == port["port"] for port in item["spec"]["ports"])
+        elif kind == "NetworkPolicy":
+            assert item["spec"]["podSelector"]["matchLabels"] == labels
+        else:
+            assert item["spec"]["selector"]["matchLabels"] == labels
+    volumes = {volume["name"] for volume in POD["volumes"]}
+    volumes |= {claim["metadata"]["name"] for claim in SET["volumeClaimTemplates"]}
+    assert {mount["name"] for mount in CONTAINER["volumeMounts"]} == volumes
+
+
+def test_manifests_match_kubernetes_schema():
+    validate = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate has 22 MB of schemas")
+
+    for item in MANIFESTS.values():
+        validate.validate(item, "1.30", strict=True)
+
+
+def pod_environment(pod):
+    """Return the environment variables that Kubernetes would set in ``pod``."""
+    found = {}
+    for item in CONTAINER["env"]:
+        if "valueFrom" in item:
+            field = item["valueFrom"]["fieldRef"]["fieldPath"]
+            found[item["name"]] = {"metadata.name": pod, "metadata.namespace": "default"}[field]
+        else:
+            found[item["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], item["value"])
+    return found
+
+
+def can_mount_hosts_file():
+    """Return whether a process can mount a private /etc/hosts."""
+    try:
+        command = ["unshare", "--mount", "mount", "--bind", "/etc/hosts", "/etc/hosts"]
+        return subprocess.run(command, capture_output=True).returncode == 0
+    except OSError:
+        return False
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not can_mount_hosts_file(), reason="requires root and mount namespaces")
+def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tmp_path):
+    members, clients = free_ports(2)
+    addresses = {f"pyraft-{number}": f"127.0.0.{number + 2}" for number in range(2)}
+    hosts = tmp_path / "hosts"
+    hosts.write_text(
+        "".join(f"{address} {pod}.pyraft.default.svc.cluster.local\n" for pod, address in addresses.items())
+    )
+    (script,) = CONTAINER["args"]
+    running = []
+
+    def start(pod):
+        replacements = {
+            ":7000": f":{members}",
+            ":7100": f":{clients}",
+            "/var/lib/pyraft": str(tmp_path / pod),
+            "/etc/pyraft/tokens": str(tokens),
+        }
+        variables = pod_environment(pod)
+        variables["MEMBERS"] = variables["MEMBERS"].split(",")[0]  # a single member starts faster
+        command = script
+        for old, new in replacements.items():
+            command = command.replace(old, new)
+            variables = {name: value.replace(old, new) for name, value in variables.items()}
+        with_hosts = [
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            'mount --bind "$0" /etc/hosts && exec "$@"',
+            str(hosts),
+        ]
+        path = f"{program.parent}{os.pathsep}{os.environ['PATH']}"
+        running.append(
+            subprocess.Popen(
+                [*with_hosts, *CONTAINER["command"], command],
+                env=environment(**variables, PATH=path),
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+            )
+        )
+
+    try:
+        first, last = addresses
+        start(first)
+        key = "/v1/keys/color"
+        eventually(
+            lambda: send(addresses[first], clients, "PUT", key, b"red") is not None,
+            "the first pod accepts a write",
+        )
+        start(last)
+        eventually(lambda: send(addresses[last], clients, "GET", key) == b"red", "the second pod has the key")
+    finally:
+        for process in running:
+            process.terminate()
+        for process in running:
+            process.wait(PATIENCE)

@@ -1,0 +1,132 @@
+"""A copy of a member's directory is started elsewhere, beside the original: two servers with one id, and one vote."""
+
+from __future__ import annotations
+
+import dataclasses
+import shutil
+from contextlib import closing
+
+import pytest
+
+from pyraft import Configuration, Raft, RaftState, bootstrap_cluster
+from pyraft.logstore import LMDBStore
+from pyraft.snapshots import InmemSnapshotStore
+from pyraft.transport import GrpcTransport, InmemTransport, TcpTransport
+from tests.support.clusters import PATIENCE, Cluster, Recorder, config, eventually
+
+AT_ONCE = config(0.1)
+
+
+def test_a_leader_says_who_lost_entries_when_an_older_copy_was_put_back(tmp_path, caplog):
+    with Cluster(root=tmp_path, settings=config(3.0)) as cluster:  # long, for one leader has to see it all
+        cluster.start().write(3)
+        leader = cluster.leader()
+        old = cluster.followers(of=leader)[0]
+        eventually(lambda: len(old.fsm.applied) == 3, "it has something to go back to")
+        for is_put_back in (False, True):
+            cluster.stop(old.id)
+            if is_put_back:
+                cluster.wipe(old.id)
+                shutil.copytree(tmp_path / "copy", tmp_path / old.id)
+            else:
+                shutil.copytree(tmp_path / old.id, tmp_path / "copy")
+            cluster.write(3)
+            assert "has lost entries" not in caplog.text
+            cluster.start(old.id)
+            eventually(lambda: old.raft.last_index == leader.raft.last_index, "it has caught up")
+        assert cluster.leader() is leader, "else nobody knows what it had acknowledged"
+        assert caplog.text.count(f"{old.id} at {old.address} has lost entries that it had acknowledged") == 1
+        cluster.check_nothing_lost()
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    """It has written something, and stands still; n1 is there twice."""
+    with Cluster(root=tmp_path, settings=config(1.0)) as made:
+        made.start().write(2)
+        eventually(lambda: all(len(m.fsm.applied) == 2 for m in made.members.values()), "all have it")
+        made.stop(*made.members)
+        shutil.copytree(tmp_path / "n1", tmp_path / "copy")
+        yield made
+
+
+def start_copy(cluster, tmp_path):
+    transport = InmemTransport(cluster.network, "copy.test:1")
+    copy = Raft.open(tmp_path / "copy", id="n1", fsm=Recorder(), transport=transport, config=AT_ONCE)
+    copy.start()
+    return copy
+
+
+def test_the_copy_leads_nobody_while_the_original_runs(cluster, tmp_path):
+    """With n2 it would be a majority, and with n3 the original would be another one."""
+    cluster.start("n1", "n2")
+    with start_copy(cluster, tmp_path) as copy:
+        cluster.write(1, among=("n1", "n2"))
+        said = "another server with the id 'n1' runs at 'n1.test:1'"
+        eventually(lambda: said in "".join(copy.status().problems), "the copy says what is wrong")
+        with pytest.raises(TimeoutError, match="copy of its directory"):
+            copy.wait_for_leader(0.01)
+        assert copy.metrics()["leaderships_total"] == 0
+    cluster.start("n3")
+    cluster.check_nothing_lost()
+
+
+def test_a_moved_server_that_is_behind_says_that_nobody_finds_it(cluster, tmp_path):
+    cluster.start("n2", "n3").write(1)
+    with start_copy(cluster, tmp_path) as moved:
+        eventually(lambda: moved.state is RaftState.CANDIDATE, "it waits in vain")
+        with pytest.raises(TimeoutError, match=r"call add_voter\('n1', 'copy.test:1'\) on the leader"):
+            moved.wait_for_leader(0.01)
+        cluster.leader().raft.add_voter("n1", "copy.test:1").result(PATIENCE)
+        eventually(lambda: not moved.status().problems, "the advice helped")
+
+
+def test_a_copy_that_leads_already_gives_way_to_the_original(cluster, tmp_path):
+    cluster.start("n2")
+    with start_copy(cluster, tmp_path) as copy:
+        eventually(lambda: copy.state is RaftState.LEADER, "nobody else has its id")
+        copy.apply(b"acknowledged by the copy").result(PATIENCE)
+
+        # First: else the other two may elect one of themselves in the same term, by the vote that is there twice.
+        cluster.start("n3")
+        eventually(
+            lambda: len(cluster.members["n3"].fsm.applied) == 3, "the copy's entry is on a majority of three"
+        )
+        cluster.start("n1")
+        cluster.leader()
+
+        eventually(lambda: copy.state is not RaftState.LEADER, "it has heard of the original")
+        cluster.write(1)
+        for member in cluster.members.values():
+            eventually(lambda m=member: len(m.fsm.applied) == 4, "all have all")
+            assert b"acknowledged by the copy" in member.fsm.applied
+
+
+@pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])
+def test_a_clone_that_gives_the_same_address_as_its_own_leads_nobody(tmp_path, make):
+    """It has the settings of the original, too, which listens on all addresses of its machine."""
+    ports = {id: make("127.0.0.1:0") for id in ("n1", "n2", "n3")}
+    members = {id: transport.local_address for id, transport in ports.items()}
+    ports["n1"].close()
+    with closing(LMDBStore(tmp_path / "copy", server_id="n1")) as store:
+        settings = dataclasses.replace(AT_ONCE, local_id="n1")
+        parts = (store, store, InmemSnapshotStore(), ports["n2"])
+        bootstrap_cluster(settings, *parts, Configuration.of_voters(members))
+    shutil.copytree(tmp_path / "copy", tmp_path / "n1")
+    patient = config(30.0)
+
+    def open_one(folder, id, transport, settings=patient):
+        return Raft.open(tmp_path / folder, id=id, fsm=Recorder(), transport=transport, config=settings)
+
+    original = make("localhost:" + members["n1"].rpartition(":")[2], advertise=members["n1"])
+    clone = make("127.0.0.1:0", advertise=members["n1"])
+    with (
+        open_one("n1", "n1", original) as first,
+        open_one("copy", "n1", clone, AT_ONCE) as second,
+    ):
+        eventually(lambda: "copy of its directory" in "".join(second.status().problems), "it says so")
+        first.campaign().result(PATIENCE)
+        eventually(lambda: first._node.context.heard_itself, "the original hears its own question")
+        assert "copy of its directory" not in "".join(first.status().problems)
+    for transport in ports.values():
+        transport.close()

@@ -1,0 +1,198 @@
+"""Servers that come with the log of another cluster, in whichever way: they are refused, and told so."""
+
+import logging
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from pyraft import ForeignLogError, Raft
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import ALONE, PATIENCE, Recorder, config, eventually
+
+QUICK = config(0.3)
+
+
+class Servers:
+    """Servers with directories of their own, opened and closed at will."""
+
+    def __init__(self, home):
+        self.home = home
+        self.network = InmemNetwork()
+        self.open_ones = {}
+
+    def open(self, id, folder=None, settings=QUICK, **options):
+        transport = InmemTransport(self.network, id)
+        fsm = Recorder()
+        raft = Raft.open(
+            self.home / (folder or id), id=id, fsm=fsm, transport=transport, config=settings, **options
+        )
+        self.open_ones[id] = raft
+        raft.start()
+        return raft, fsm
+
+    def write(self, id, count, folder=None, snapshot=False, **changes):
+        """A cluster of ``id`` alone lives for a while: its directory holds ``count`` commands."""
+        raft, _ = self.open(id, folder, config(ALONE, **changes), bootstrap={id: id})
+        raft.wait_for_leader(PATIENCE)
+        for number in range(count):
+            raft.apply(b"%d of %s" % (number, id.encode())).result(PATIENCE)
+        if snapshot:
+            raft.snapshot().result(PATIENCE)
+        self.close(id)
+
+    def close(self, id):
+        self.open_ones.pop(id).shutdown().result(PATIENCE)
+
+
+@pytest.fixture
+def servers(tmp_path):
+    found = Servers(tmp_path)
+    yield found
+    for id in list(found.open_ones):
+        found.close(id)
+
+
+@pytest.mark.parametrize("add", ["add_voter", "add_nonvoter"])
+@pytest.mark.parametrize(
+    ("ours", "theirs"),
+    [(5, 5), (5, 1), (1, 20), (0, 3), (3, 0)],
+    ids=["as long", "shorter", "longer", "we are young", "it is young"],
+)
+def test_a_server_that_was_tried_alone_is_not_taken_in(servers, add, ours, theirs):
+    servers.write("shop", ours)
+    servers.write("tried", theirs)
+    shop, orders = servers.open("shop")
+    servers.open("tried")  # it leads itself, and may be in a later term
+    shop.wait_for_leader(PATIENCE)
+    term = shop.status().term
+
+    future = getattr(shop, add)("tried", "tried", timeout=PATIENCE)
+
+    with pytest.raises(ForeignLogError, match="another cluster.*move its data directory away"):
+        future.result(PATIENCE)
+    assert [server.id for server in shop.get_configuration().result().servers] == ["shop"]
+    shop.apply(b"one more").result(PATIENCE)
+    assert orders.applied[-1] == b"one more" and shop.status().term == term
+
+
+@pytest.mark.parametrize(
+    ("snapshot_of", "ours", "theirs"),
+    [
+        ("the newcomer", 9, 30),
+        ("the newcomer", 30, 9),
+        ("the leader", 30, 9),
+        ("both", 12, 12),
+        ("both", 9, 30),
+    ],
+)
+def test_neither_sides_snapshot_hides_that_there_are_two_logs(servers, snapshot_of, ours, theirs):
+    """Between a log that begins late and one that ends early there is no entry to compare."""
+    servers.write("shop", ours, snapshot=snapshot_of != "the newcomer", trailing_logs=0)
+    servers.write("tried", theirs, snapshot=snapshot_of != "the leader", trailing_logs=0)
+    shop, _ = servers.open("shop")
+    tried, state = servers.open("tried")
+    shop.wait_for_leader(PATIENCE)
+
+    with pytest.raises(ForeignLogError):
+        shop.add_voter("tried", "tried", timeout=PATIENCE).result(PATIENCE)
+
+    tried.wait_for_leader(PATIENCE)
+    tried.barrier().result(PATIENCE)
+    assert len(state.applied) == theirs  # it is somebody's data
+
+
+def test_both_sides_say_which_directory_is_the_wrong_one_and_count_it(servers, caplog):
+    servers.write("shop", 3)
+    servers.write("tried", 3)
+    shop, _ = servers.open("shop")
+    tried, _ = servers.open("tried")
+    shop.wait_for_leader(PATIENCE)
+
+    with caplog.at_level(logging.ERROR), pytest.raises(ForeignLogError):
+        shop.add_voter("tried", "tried", timeout=PATIENCE).result(PATIENCE)
+
+    told = {text.rpartition("[id=")[2].split()[0]: text for text in caplog.messages if "'tried'" in text}
+    assert told.keys() == {"shop", "tried"}
+    assert all("move its data directory away" in text for text in told.values())
+    assert shop.metrics()["foreign_logs_total"] == tried.metrics()["foreign_logs_total"] == 1
+
+
+MEMBERS = {id: id for id in ("n1", "n2", "n3")}
+
+
+def test_a_member_that_comes_back_with_another_clusters_disk_takes_nothing_and_leads_nobody(servers):
+    for id in MEMBERS:
+        servers.open(id, bootstrap=MEMBERS)
+    leader = eventually(lambda: led_by(servers), "somebody leads")
+    for number in range(5):
+        leader.apply(b"%d" % number).result(PATIENCE)
+    away = next(id for id in MEMBERS if id != leader.status().id)
+    servers.close(away)
+    elsewhere = Servers(servers.home)
+    elsewhere.write(away, 40, "elsewhere")  # longer than ours
+
+    _, state = servers.open(away, "elsewhere")
+
+    status = eventually(lambda: is_foreign(servers, away), "the leader sees it")
+    assert str(status.state) == "foreign" and status.match == 0
+    led_by(servers).apply(b"after").result(PATIENCE)
+    assert b"after" not in state.applied and len(state.applied) == 40
+    stranger = servers.open_ones.pop(away)
+    eventually(lambda: says(led_by(servers), f"the log of {away!r}", "is not the log of this"), "it says so")
+    eventually(lambda: says(stranger, "are not one log", "data directory away"), "so does that one")
+
+    stranger.shutdown().result(PATIENCE)
+    servers.open(away, "new disk", bootstrap=MEMBERS)
+    eventually(lambda: says(led_by(servers)), "an empty directory mends it")
+
+
+def says(raft, *words):
+    """Whether it says one thing that has these words; without any, whether all is well."""
+    problems = None if raft is None else raft.status().problems
+    if not words or not problems:
+        return problems == () and not words
+    return len(problems) == 1 and all(word in problems[0] for word in words)
+
+
+def led_by(servers):
+    return next((raft for raft in servers.open_ones.values() if str(raft.state) == "Leader"), None)
+
+
+def is_foreign(servers, id):
+    leader = led_by(servers)
+    peer = None if leader is None else leader.status().peers.get(id)
+    return peer if peer is not None and str(peer.state) == "foreign" else None
+
+
+def test_a_copy_of_the_cluster_that_went_on_by_itself_does_not_take_the_others_over(servers):
+    """Its first entries are the same, its log is longer, and a snapshot is all that is left of it."""
+    pair = {id: id for id in ("n1", "n2")}
+
+    def live(count, word, folder="", settings=QUICK):
+        # Only n1 stands, so that both go on in one term: in two, neither would elect the other, nor say why.
+        patient = replace(settings, heartbeat_timeout=5.0, election_timeout=5.0)
+        for id in pair:
+            servers.open(id, folder + id, settings if id == "n1" else patient, bootstrap=pair)
+        for number in range(count):
+            eventually(lambda: led_by(servers), "somebody leads").apply(b"%d %s" % (number, word)).result(
+                PATIENCE
+            )
+        for id in pair:
+            if settings is not QUICK:
+                servers.open_ones[id].snapshot().result(PATIENCE)
+        for id in pair:
+            servers.close(id)
+
+    live(2, b"of both")
+    for id in pair:
+        shutil.copytree(servers.home / id, servers.home / f"copy-{id}")
+    live(2, b"of ours")  # the second one's record says that the first is committed
+    live(9, b"of the copy", "copy-", config(0.3, trailing_logs=0))
+
+    ours, state = servers.open("n1")
+    theirs, _ = servers.open("n2", "copy-n2")
+
+    eventually(lambda: ours.metrics()["foreign_logs_total"], "n1 finds out")
+    assert b"0 of the copy" not in state.applied
+    assert "Leader" not in (str(ours.state), str(theirs.state))

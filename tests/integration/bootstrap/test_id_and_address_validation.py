@@ -1,0 +1,295 @@
+"""Ids and addresses with a slip in them are refused before anything is begun, wherever they are typed."""
+
+import json
+import logging
+import socket
+from contextlib import closing, suppress
+
+import pytest
+
+from pyraft import (
+    Config,
+    ConfigError,
+    Configuration,
+    Raft,
+    Server,
+    bootstrap_cluster,
+    read_config_json,
+    read_peers_json,
+    recover_cluster,
+)
+from pyraft._addresses import check_callable, check_new_id, shown
+from pyraft.configuration import encode_configuration
+from pyraft.core.rules.election import Ballot
+from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
+from pyraft.errors import TransportError
+from pyraft.log import Log, LogType
+from pyraft.logstore import InmemStore, LMDBStore
+from pyraft.messages import RequestVoteRequest, RpcHeader
+from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore
+from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
+from tests.support.clusters import ALONE, PATIENCE, Recorder, config
+
+SLIPS = {
+    "no port": "127.0.0.2",
+    "an empty port": "127.0.0.2:",
+    "a port that cannot be": "127.0.0.2:99999",
+    "port 0": "127.0.0.2:0",
+    "a port's name": "127.0.0.2:http",
+    "a URL": "http://127.0.0.2:7000",
+    "a slash behind it": "127.0.0.2:7000/",
+    "a blank inside": "127.0.0.2 :7000",
+    "a blank before it": " 127.0.0.2:7000",
+    "a line's end": "127.0.0.2:7000\r\n",
+    "IPv6 without brackets": "fd00::1:7000",
+    "no IPv6 address": "[fd00::zz]:7000",
+    "no host": ":7000",
+    "every address": "0.0.0.0:7000",
+    "every IPv6 address": "[::]:7000",
+    "no IP address": "10.0.0.256:7000",
+    "two of them": "10.0.0.1,10.0.0.2:7000",
+}
+GOOD = [
+    "10.0.0.1:7000",
+    "[::1]:7000",
+    "[fe80::1%eth0]:7000",
+    "localhost:7000",
+    "unix:7000",
+    "my_service:7000",
+    "raft-0.raft.default.svc.cluster.local:7000",
+    "db1.example.:65535",
+    "münchen.example:7000",
+    "127.1:80",
+]
+
+
+def alone(folder, transport, **options):
+    usual = {"id": "n1", "fsm": Recorder(), "transport": transport, "config": config(ALONE)}
+    return Raft.open(folder / "n1", **usual | options)
+
+
+@pytest.mark.parametrize("wrong", SLIPS.values(), ids=SLIPS)
+def test_an_address_with_a_slip_is_refused_everywhere(tmp_path, wrong):
+    path = tmp_path / "members.json"
+    with closing(TcpTransport("127.0.0.1:0")) as transport:
+        members = {"n1": transport.local_address, "n2": wrong}
+        with pytest.raises(ConfigError, match="'n2'"):
+            alone(tmp_path, transport, bootstrap=members)
+        assert not (tmp_path / "n1").exists()
+        store = InmemStore()
+        parts = (Config(local_id="n1"), store, store, InmemSnapshotStore(), transport)
+        with pytest.raises(ConfigError, match="'n2'"):
+            bootstrap_cluster(*parts, Configuration.of_voters(members))
+        assert store.last_index() == 0
+
+    path.write_text(json.dumps([{"id": "n2", "address": wrong}]))
+    with pytest.raises(ConfigError, match="'n2'"):
+        read_config_json(path)
+    path.write_text(json.dumps([wrong]))
+    with pytest.raises(ConfigError, match="cannot be a member"):
+        read_peers_json(path)
+
+
+def test_a_server_is_not_added_at_an_address_with_a_slip(tmp_path):
+    transport = TcpTransport("127.0.0.1:0")
+    with alone(tmp_path, transport, bootstrap={"n1": transport.local_address}) as raft:
+        raft.wait_for_leader(PATIENCE)
+        before = raft.barrier().result(PATIENCE)
+        for add in (raft.add_voter, raft.add_nonvoter):
+            for wrong in SLIPS.values():
+                with pytest.raises(ConfigError, match="'n2'"):
+                    add("n2", wrong).result(PATIENCE)
+            with pytest.raises(ConfigError, match="is not text"):
+                add("n2", 7000)
+        assert raft.last_index == before
+
+
+@pytest.mark.parametrize("address", GOOD)
+def test_good_addresses_of_every_sort_are_taken(tmp_path, address):
+    check_callable(address)
+    path = tmp_path / "members.json"
+    path.write_text(json.dumps([{"id": "n1", "address": address}]))
+    assert read_config_json(path) == Configuration((Server("n1", address),))
+
+
+def test_a_network_in_memory_has_plain_words_for_addresses(tmp_path):
+    path = tmp_path / "members.json"
+    path.write_text('[{"id": "n1", "address": "n1"}]')
+    assert read_config_json(path).find("n1").address == "n1"
+    with alone(tmp_path, InmemTransport(InmemNetwork(), "the first"), bootstrap={"n1": "the first"}) as raft:
+        assert raft.wait_for_leader(PATIENCE).address == "the first"
+
+
+def test_a_transport_of_ones_own_says_which_addresses_are_right(tmp_path):
+    path = tmp_path / "members.json"
+    path.write_text('[{"id": "n1", "address": "https://n1.example/raft"}]')
+    own = InmemTransport(InmemNetwork(), "any")  # it takes every text, as a transport that does not say
+    assert read_config_json(path, transport=own).find("n1").address == "https://n1.example/raft"
+
+
+@pytest.mark.parametrize("wrong", [7000, None, b"127.0.0.1:7000", "7000", "127.0.0.1"])
+def test_ones_own_address_with_a_slip_is_shown(tmp_path, wrong):
+    for make in (GrpcTransport, TcpTransport):
+        with pytest.raises(ConfigError, match="is not host:port"):
+            make(wrong)
+    if wrong is not None:
+        for options in ({"address": wrong}, {"address": "127.0.0.1:0", "advertise": wrong}):
+            with pytest.raises(ConfigError, match="is not host:port"):
+                Raft.open(tmp_path / "n1", id="n1", fsm=Recorder(), **options)
+    assert not (tmp_path / "n1").exists()
+
+
+@pytest.mark.parametrize("separator", [",", ";", " "])
+def test_several_addresses_where_one_belongs_are_no_ipv6_address(separator):
+    with pytest.raises(ConfigError, match=f"'{separator}' is in no address"):
+        check_callable(f"10.0.0.1:7000{separator}10.0.0.2:7000")
+
+
+# -- ids --
+
+ODD = ["n4\r", "n4\n", " n4", "n4 ", "n\t4", "n4\x00", "\ufeffn4", "n4\u200b", "n4\xa0"]
+
+
+@pytest.mark.parametrize("odd", ODD, ids=ascii)
+def test_an_id_with_something_that_nobody_sees_is_refused_everywhere(tmp_path, odd):
+    shows = repr(odd).replace("\\", r"\\")
+    transport = InmemTransport(InmemNetwork(), "n4:1")
+    with pytest.raises(ConfigError, match=f"{shows}.*Did you mean 'n4'"):
+        alone(tmp_path, transport, id=odd)
+    with pytest.raises(ConfigError, match=shows):
+        alone(tmp_path, transport, id="n1", bootstrap={"n1": "n4:1", odd: "n2:1"})
+    assert not (tmp_path / "n1").exists()
+    with pytest.raises(ConfigError, match=shows):
+        store = InmemStore()
+        Raft(Config(local_id=odd), Recorder(), store, store, InmemSnapshotStore(), transport)
+    path = tmp_path / "members.json"
+    path.write_text(json.dumps([{"id": "n1", "address": "n1:1"}, {"id": odd, "address": "n4:1"}]))
+    with pytest.raises(ConfigError, match=shows):
+        read_config_json(path)
+
+
+def test_a_server_is_not_added_under_an_id_with_a_blank(tmp_path):
+    with alone(tmp_path, InmemTransport(InmemNetwork(), "n1:1"), bootstrap={"n1": "n1:1"}) as raft:
+        raft.wait_for_leader(PATIENCE)
+        for add in (raft.add_voter, raft.add_nonvoter):
+            for odd in ODD:
+                assert "Did you mean 'n4'" in str(add(odd, "n4:1").exception(PATIENCE))
+        assert [server.id for server in raft.get_configuration().result().servers] == ["n1"]
+
+
+@pytest.mark.parametrize(
+    "id", ["n1", "10.0.0.1:7000", "server one", "Zürich", "日本", "می‌شود", "👩‍🔬", "a%b"]
+)
+def test_good_ids_of_every_sort_are_taken(id):
+    check_new_id(id)
+    assert shown(id) == id
+
+
+def test_a_directory_with_an_odd_id_of_an_earlier_version_goes_on(tmp_path, caplog):
+    """Its cluster can be changed as well, and no line of the log is broken by the id."""
+    caplog.set_level(logging.INFO, "pyraft")
+    odd = "n4\n"
+    members = Configuration.of_voters({odd: "n4"})
+    with closing(LMDBStore(tmp_path / "n1", server_id=odd)) as store:
+        store.set(BALLOT_KEY, encode_ballot(Ballot(1)))
+        store.store_log(Log(1, 1, LogType.CONFIGURATION, encode_configuration(members)))
+    with alone(tmp_path, InmemTransport(InmemNetwork(), "n4"), id=odd, bootstrap=members) as raft:
+        raft.wait_for_leader(PATIENCE)
+        raft.add_nonvoter("n5", "n5").result(PATIENCE)
+        raft.remove_server("n5").result(PATIENCE)
+    assert "id='n4\\n'" in caplog.text
+    assert not [r for r in caplog.records if r.name == "pyraft" and "\n" in r.getMessage()]
+
+
+# -- gRPC's schemes --
+
+
+@pytest.mark.parametrize("host", ["unix", "dns", "ipv4"])
+def test_a_host_with_the_name_of_a_scheme_is_a_host(tmp_path, monkeypatch, host):
+    monkeypatch.chdir(tmp_path)
+    with closing(GrpcTransport("127.0.0.1:0")) as transport, socket.socket(socket.AF_UNIX) as file:
+        file.bind("7000")
+        file.listen()
+        with pytest.raises(TransportError):
+            transport.call(
+                Server("n2", f"{host}:7000"), RequestVoteRequest(RpcHeader("n1", "n1:1"), 1, 1, 1), 0.5
+            )
+        file.settimeout(0)
+        with pytest.raises(BlockingIOError):
+            file.accept()
+
+
+def test_a_host_called_unix_can_be_listened_on(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    look_up = socket.getaddrinfo
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda host, *a, **k: look_up("127.0.0.1" if host == "unix" else host, *a, **k)
+    )
+    with closing(GrpcTransport("unix:0")) as transport:
+        host, _, port = transport.local_address.rpartition(":")
+        assert host == "unix"
+        assert int(port) > 1
+        assert not list(tmp_path.iterdir())
+
+
+# -- files as they come --
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_files_are_read_as_windows_saves_them(tmp_path, encoding):
+    path = tmp_path / "members.json"
+    path.write_bytes('[\r\n{"id": "Zürich", "address": "10.0.0.1:7000"}\r\n]\r\n'.encode(encoding))
+    assert read_config_json(path) == Configuration((Server("Zürich", "10.0.0.1:7000"),))
+    path.write_bytes('["10.0.0.1:7000"]\r\n'.encode(encoding))
+    assert read_peers_json(path) == Configuration.of_voters({"10.0.0.1:7000": "10.0.0.1:7000"})
+
+
+# -- recovery --
+
+
+@pytest.mark.parametrize(
+    ("members", "says"),
+    [
+        ('[{"id": "N1", "address": "n1:1"}]', r"does not name 'n1': its ids are 'N1'"),
+        ('[{"id": "n2", "address": "n2:1"}, {"id": "n3", "address": "n3:1"}]', "its ids are 'n2', 'n3'"),
+        (
+            '[{"id": "n1", "address": "n1:1", "non_voter": true}, {"id": "n2", "address": "n2:1"}]',
+            "gives 'n1' no vote",
+        ),
+        ('["n1:1"]', "its ids are 'n1:1'.*only addresses.*read_config_json"),
+    ],
+    ids=["a slip in its id", "only the lost ones", "itself without a vote", "addresses for ids"],
+)
+def test_a_server_is_not_recovered_into_a_cluster_that_it_cannot_lead(tmp_path, members, says):
+    path = tmp_path / "members.json"
+    path.write_text(members)
+    listed = (read_config_json if "id" in members else read_peers_json)(path)
+    transport = InmemTransport(InmemNetwork(), "n1:1")
+    with alone(tmp_path, transport, bootstrap={"n1": "n1:1"}) as raft:
+        raft.wait_for_leader(PATIENCE)
+        raft.apply(b"kept").result(PATIENCE)
+
+    with closing(LMDBStore(tmp_path / "n1", server_id="n1")) as store:
+        parts = (store, store, FileSnapshotStore(tmp_path / "n1"), transport)
+        with pytest.raises(ConfigError, match=f"{says}.*Nothing has changed"):
+            recover_cluster(Config(local_id="n1"), Recorder(), *parts, listed)
+
+    fsm = Recorder()
+    with alone(tmp_path, InmemTransport(InmemNetwork(), "n1:1"), fsm=fsm) as raft:
+        raft.wait_for_leader(PATIENCE)
+        raft.barrier().result(PATIENCE)
+        assert fsm.applied == [b"kept"]
+
+
+# -- TCP listens where Go does --
+
+
+def test_a_tcp_transport_without_a_host_takes_ipv4_and_ipv6():
+    with closing(TcpTransport(":0", advertise="localhost:0")) as transport:
+        port = int(transport.local_address.rpartition(":")[2])
+        hosts = ["127.0.0.1"]
+        with suppress(OSError), socket.socket(socket.AF_INET6) as probe:
+            probe.bind(("::1", 0))
+            hosts.append("::1")
+        for host in hosts:
+            socket.create_connection((host, port), 10).close()

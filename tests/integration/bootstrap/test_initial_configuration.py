@@ -1,0 +1,121 @@
+"""Servers that are started for the first time with lists of members that differ."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from pyraft import Raft, RaftState
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import PATIENCE, Recorder, config, eventually, leaves_no_thread
+
+WHERE = {"n1": "127.0.0.1:1", "n2": "n2:1", "n3": "n3:1"}
+
+
+@pytest.fixture
+def site(tmp_path):
+    with leaves_no_thread(), ExitStack() as running:
+        yield Site(tmp_path, running)
+
+
+class Site:
+    """Machines on one network; each is started with a list of its own."""
+
+    def __init__(self, home, running):
+        self._home, self._running, self._network = home, running, InmemNetwork()
+        self.servers = {}
+
+    def start(self, id, members, seconds=0.2):
+        self.servers[id] = self._running.enter_context(
+            Raft.open(
+                self._home / id,
+                id=id,
+                fsm=Recorder(),
+                transport=InmemTransport(self._network, WHERE.get(id, f"{id}:1")),
+                bootstrap=members,
+                config=config(seconds),
+            )
+        )
+
+    def stop(self, id):
+        self.servers.pop(id).shutdown().result(PATIENCE)
+
+    def begun(self):
+        return [id for id, raft in self.servers.items() if raft.last_index]
+
+    def works(self):
+        leader = self.servers["n1"].wait_for_leader(PATIENCE).id
+        self.servers[leader].apply(b"x").result(PATIENCE)
+        return [server.id for server in self.servers[leader].get_configuration().result().servers]
+
+
+def said(caplog, *texts):
+    return any(
+        all(text in r.getMessage() for text in texts) for r in caplog.records if r.levelname == "WARNING"
+    )
+
+
+@pytest.mark.parametrize(
+    ("other", "says"),
+    [
+        ({**WHERE, "n4": "n4:1"}, "'n4' is missing"),
+        ({id: WHERE[id] for id in ("n2", "n3")}, "'n1' is missing"),
+        ({**WHERE, "n3": "n3.new:1"}, "'n3' is at 'n3"),
+        ({**WHERE, "n1": "localhost:1"}, "'n1' is at"),
+    ],
+    ids=["one too many", "one too few", "another address", "localhost"],
+)
+def test_nobody_begins_until_all_have_one_list(site, caplog, other, says):
+    site.start("n2", other)
+    site.start("n1", WHERE)
+    site.start("n3", WHERE)
+    eventually(lambda: said(caplog, "'n2' was started with other first members", says), "n1 or n3 says it")
+    eventually(lambda: said(caplog, "' was started with other first members", says, "id=n2"), "n2 says it")
+    assert site.begun() == []
+
+    site.stop("n2")
+    site.start("n2", WHERE)
+
+    assert site.works() == ["n1", "n2", "n3"]
+
+
+def test_who_asked_with_another_list_and_went_holds_up_nobody(site, caplog):
+    """A server was started by mistake, and is stopped."""
+    two = {id: WHERE[id] for id in ("n1", "n2")}
+    site.start("n1", two)
+    site.start("n3", WHERE)
+    eventually(lambda: said(caplog, "'n3' was started with other", "id=n1"), "n1 has heard of the other list")
+    site.stop("n3")
+    site.start("n2", two)
+    assert site.works() == ["n1", "n2"]
+
+
+def test_a_cluster_that_began_without_the_others_takes_them_in(site, caplog):
+    site.start("n2", {"n2": WHERE["n2"]})
+    site.servers["n2"].wait_for_leader(PATIENCE)
+    site.servers["n2"].apply(b"first").result(PATIENCE)
+    for id in ("n1", "n3"):
+        site.start(id, WHERE)
+    for id in ("n1", "n3"):
+        eventually(lambda id=id: said(caplog, f"add_voter('{id}', '{WHERE[id]}')"), "it names the call")
+    assert site.begun() == ["n2"]
+
+    for id in ("n1", "n3"):
+        site.servers["n2"].add_voter(id, WHERE[id]).result(PATIENCE)
+
+    assert site.works() == ["n2", "n1", "n3"]
+
+
+def test_a_cluster_that_began_by_mistake_can_be_begun_anew(site, tmp_path, caplog):
+    site.start("n2", {"n2": WHERE["n2"]})
+    site.servers["n2"].wait_for_leader(PATIENCE)
+    for id in ("n1", "n3"):
+        site.start(id, WHERE)
+    for id in ("n1", "n3"):
+        eventually(lambda id=id: said(caplog, f"add_voter('{id}'"), "it has heard of the cluster")
+
+    site.stop("n2")
+    (tmp_path / "n2").rename(tmp_path / "away")
+    site.start("n2", WHERE)
+
+    assert site.works() == ["n1", "n2", "n3"]
+    assert all(raft.state is not RaftState.SHUTDOWN for raft in site.servers.values())

@@ -1,0 +1,61 @@
+"""Settings that say something else than the directory: one warning, with the call that mends it."""
+
+import pytest
+
+from pyraft import Raft
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import ALONE, PATIENCE, Recorder, config
+
+ALL = {"n1": "n1:1", "n2": "n2:1", "n3": "n3:1"}
+
+
+def run(home, address="n1:1", bootstrap=None, then=lambda raft: None):
+    """Let n1 lead for a moment."""
+    transport = InmemTransport(InmemNetwork(), address)
+    options = {"fsm": Recorder(), "transport": transport, "config": config(ALONE), "bootstrap": bootstrap}
+    with Raft.open(home / "n1", id="n1", **options) as raft:
+        raft.wait_for_leader(PATIENCE)
+        raft.apply(b"x").result(PATIENCE)
+        then(raft)
+
+
+@pytest.fixture
+def tried_alone(tmp_path, caplog):
+    run(tmp_path, bootstrap={"n1": "n1:1"})
+    caplog.clear()
+    return tmp_path
+
+
+def warnings(caplog, about):
+    return [r.getMessage() for r in caplog.records if r.levelname == "WARNING" and about in r.getMessage()]
+
+
+def test_a_server_that_was_tried_alone_gets_the_list_of_three(tried_alone, caplog):
+    wrong = []
+    run(tried_alone, bootstrap=ALL, then=lambda raft: wrong.extend(raft.status().problems))
+    (problem,) = wrong
+    assert "bootstrap= names 'n2', 'n3' as well: they get nothing of what is written here" in problem
+    (said,) = warnings(caplog, "bootstrap=")
+    assert "add_voter('n2', 'n2:1'), add_voter('n3', 'n3:1') on the leader" in said
+
+
+def test_the_list_has_a_member_at_another_address(tried_alone, caplog):
+    run(tried_alone, then=lambda raft: raft.add_nonvoter("n2", "n2:1").result(PATIENCE))
+    run(tried_alone, bootstrap={"n1": "n1:1", "n2": "n2.new:1"})
+    (said,) = warnings(caplog, "bootstrap=")
+    assert "it has 'n2' at 'n2.new:1', and the cluster at 'n2:1': call add_nonvoter('n2', 'n2.new:1')" in said
+
+
+def test_a_server_starts_at_another_address(tried_alone, caplog):
+    """Or a copy of its directory does, on another machine."""
+    run(tried_alone, address="n1.new:1")
+    (said,) = warnings(caplog, "the cluster has 'n1' at 'n1:1'")
+    assert "reached at 'n1.new:1'" in said
+    assert "call add_voter('n1', 'n1.new:1')" in said
+
+
+def test_a_start_where_all_agree_warns_of_nothing(tried_alone, caplog):
+    run(tried_alone, bootstrap={"n1": "n1:1"})
+    run(tried_alone)
+    assert not warnings(caplog, "the cluster")
+    assert not warnings(caplog, "bootstrap=")

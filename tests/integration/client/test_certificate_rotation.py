@@ -1,0 +1,122 @@
+"""Certificates change in their files while programs go on; and what becomes of those that a server refuses."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft import Client, NotAppliedError
+from pyraft.cli import main
+from pyraft.cli.cluster import tls_contexts
+from pyraft.cli.exit_codes import End
+from pyraft.cli.main import make_parser
+from pyraft.server import reload
+from pyraft.transport import Tls
+from pyraft.transport import tls as certificates
+from tests.support.certificates import make_tls
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import running
+
+FILES = ("cert.pem", "key.pem", "ca.pem")
+
+
+@pytest.fixture
+def homes(tmp_path, monkeypatch):
+    """Certificates of two authorities, and a function that puts one of them into ``live``."""
+    monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.1)
+    for name in ("first", "second", "live"):
+        (tmp_path / name).mkdir()
+    for name in ("first", "second"):
+        make_tls(tmp_path / name, name)
+
+    def put(name):
+        for file in FILES:
+            (tmp_path / "live" / file).write_bytes((tmp_path / name / file).read_bytes())
+
+    put("first")
+    return tmp_path, put
+
+
+def test_a_program_takes_its_new_certificates_from_their_files(homes):
+    home, put = homes
+    tls = Tls.from_files(*(home / "live" / file for file in FILES))
+    with (
+        running(home, 1, tls=tls) as (server,),
+        Client(server.clients, tls=tls, timeout=PATIENCE) as client,
+    ):
+        assert client.add("count").result() == 1
+        put("second")
+        with Client(server.clients, tls=Tls.from_files(*(home / "second" / file for file in FILES))) as other:
+            eventually(lambda: other.get("count").exception() is None, "the server has the new ones")
+        client._core.conversation._wire.interrupt()
+        client._core.conversation._wire._drop()  # as when the server starts again
+        assert client.add("count").result() == 2
+        assert client.get("count").result().value == b"2"
+
+
+def test_a_command_whose_certificate_is_refused_was_not_done(homes, capsys):
+    home, _ = homes
+    tls, other = (Tls.from_files(*(home / name / file for file in FILES)) for name in ("first", "second"))
+    with running(home, 1, tls=tls) as (server,):
+        arguments = ["--servers", server.clients, "--ca", str(home / "first" / "ca.pem"), "--timeout", "0.5"]
+        strange = [
+            "--certificate",
+            str(home / "second" / "cert.pem"),
+            "--key",
+            str(home / "second" / "key.pem"),
+        ]
+        for command in (["put", "x", "1"], ["get", "x"]):
+            for own in ([], strange):
+                assert main([*command, *arguments, *own]) == 3
+                assert "does it want another certificate?" in capsys.readouterr().err
+        strange_tls = Tls(other.certificate, other.private_key, tls.ca)
+        with (
+            Client(server.clients, tls=strange_tls, timeout=0.5) as client,
+            pytest.raises(NotAppliedError, match="does it want another certificate"),
+        ):
+            client.put("x", b"1").result()
+
+
+def test_a_command_takes_certificates_as_windows_saves_them(homes):
+    home, _ = homes
+    for encoding in ("utf-8-sig", "utf-16"):
+        for file in FILES:
+            text = (home / "first" / file).read_text().replace("\n", "\r\n")
+            (home / "live" / file).write_bytes(text.encode(encoding))
+        assert len(command_context(home / "live").get_ca_certs()) == 1
+
+
+def command_context(home, **other):
+    """What a command makes of the files in ``home``; ``other`` ones take their place."""
+    files = {"ca": home / "ca.pem", "certificate": home / "cert.pem", "key": home / "key.pem"} | other
+    arguments = [word for name, file in files.items() if file for word in (f"--{name}", str(file))]
+    return tls_contexts(make_parser().parse_args(["status", *arguments]))()
+
+
+def test_the_file_that_cannot_be_used_is_named(homes):
+    home, _ = homes
+    first, second = home / "first", home / "second"
+    (home / "note").write_text("not PEM")
+    for other, said in (
+        ({"ca": home / "none"}, "--ca '.*none' cannot be read: No such file"),
+        ({"certificate": home / "note"}, "--certificate '.*note' is not PEM"),
+        ({"ca": first / "key.pem"}, "--ca '.*key.pem' holds no certificate"),
+        ({"key": None}, "no private key in '.*cert.pem': name its file with --key"),
+        ({"key": second / "key.pem"}, "do not belong together"),
+    ):
+        with pytest.raises(End, match=said):
+            command_context(first, **other)
+
+
+def test_a_command_that_runs_for_months_takes_its_new_certificates(homes, monkeypatch):
+    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.0)
+    home, put = homes
+    live = home / "live"
+    files = ["--ca", live / "ca.pem", "--certificate", live / "cert.pem", "--key", live / "key.pem"]
+    context = tls_contexts(make_parser().parse_args(["watch", *map(str, files)]))
+    first = context()
+    assert context() is first
+    (live / "cert.pem").write_text("half of a certifi")
+    assert context() is first
+    put("second")
+    assert context() is not first

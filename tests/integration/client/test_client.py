@@ -1,0 +1,451 @@
+"""What a program sees of the client: writes, reads and watches, with servers that run in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import hashlib
+import logging
+import math
+import os
+import socket
+import threading
+from concurrent.futures import wait
+
+import pytest
+
+from pyraft import (
+    Client,
+    CommandFailedError,
+    CommandTooLargeError,
+    ConfigError,
+    ConflictError,
+    Entry,
+    ForkedProcessError,
+    NotAppliedError,
+    ReadTimeoutError,
+    WouldDeadlockError,
+)
+from pyraft.client.reads import checked_max_age
+from pyraft.server import Rights
+from tests.support.certificates import make_tls
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import running
+from tests.support.ports import free_ports
+
+ODD_KEYS = [
+    "a/b//c",
+    "'quotes' \"",
+    "line\nend\r\n",
+    "ключ/鍵/🗝",
+    " ",
+    "%2F?x=1&y#z",
+    ".",
+    "..",
+    "\x00",
+    "x" * 1024,
+]
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("servers")) as servers:
+        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        yield servers
+
+
+@pytest.fixture(scope="module")
+def store(servers):
+    with Client([server.clients for server in servers], timeout=PATIENCE) as client:
+        yield client
+
+
+def test_a_key_is_written_read_and_deleted(store):
+    revision = store.put("config/colour", b"red").result()
+    assert store.get("config/colour").result() == Entry("config/colour", b"red", revision)
+    assert store.get("config/colour", max_age=0.5).result().value == b"red"
+    assert store.get("config/colour", max_age=math.inf).result().value == b"red"
+    assert store.delete("config/colour").result() is True
+    assert store.delete("config/colour").result() is False
+    assert store.get("config/colour").result() is None
+
+
+def test_a_write_with_an_expectation_says_what_it_found(store):
+    revision = store.put("e", b"1", expect=0).result()
+    with pytest.raises(ConflictError) as refused:
+        store.put("e", b"2", expect=0).result()
+    assert refused.value.found == {"e": revision}
+    assert store.put("e", b"2", expect=revision).result() > revision
+    with pytest.raises(ConflictError):
+        store.write({"e1": b"1"}, deletes=["e"], expect={"e": 0}).result()
+    assert store.write({"e1": b"1"}, deletes=["e"], expect={"e1": 0}).result()
+    assert [entry.key for entry in store.list("e").result()] == ["e1"]
+
+
+@pytest.mark.parametrize("key", ODD_KEYS, ids=ascii)
+def test_any_text_is_a_key(store, key):
+    value = bytes(range(256))
+    store.put(key, value).result()
+    assert store.get(key).result().value == value
+    assert key in [entry.key for entry in store.list(key).result()]
+    assert store.delete(key).result()
+
+
+def test_a_list_goes_on_where_a_page_ends(store):
+    value = b"x" * 600_000
+    wait([store.put(f"page/{key}", value) for key in "abcde"])
+    assert [entry.key[-1] for entry in store.list("page/").result()] == [*"abcde"]
+    assert [entry.key[-1] for entry in store.list("page/", after="page/b", limit=2).result()] == [*"cd"]
+
+
+def test_commands_are_applied_in_the_order_of_issue(store):
+    futures = [store.add("order") for _ in range(3000)]
+    assert [future.result() for future in futures] == list(range(1, 3001))
+    assert store.get("order").result().value == b"3000"
+
+
+def test_updates_of_many_threads_lose_nothing(servers):
+    def count():
+        with Client(servers[1].clients, timeout=PATIENCE) as client:
+            for _ in range(10):
+                client.update("hits", lambda old: str(int(old or 0) + 1).encode()).result()
+
+    threads = [threading.Thread(target=count) for _ in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(PATIENCE)
+    with Client(servers[0].clients) as client:
+        assert client.get("hits").result().value == b"40"
+        assert client.update("hits", lambda old: None).result()
+        assert client.get("hits").result() is None
+
+
+def test_an_update_ends_with_what_the_function_raised(store):
+    with pytest.raises(ZeroDivisionError):
+        store.update("u", lambda old: 1 // 0).result()
+    with pytest.raises(ConfigError, match="bytes"):
+        store.update("u", lambda old: "text").result()
+    with pytest.raises(WouldDeadlockError):
+        store.update("u", lambda old: store.get("u").result().value).result()
+
+
+def test_a_coroutine_awaits_and_is_told_not_to_wait(store):
+    async def main():
+        revision = await store.put("async", b"1")
+        with pytest.raises(WouldDeadlockError, match="await"):
+            store.put("async", b"2").result()
+        found = await asyncio.gather(*(store.get("async") for _ in range(20)))
+        assert {entry.revision for entry in found} >= {revision} or found[0].revision > revision
+        async for changes in store.watch("async"):
+            assert changes.is_whole
+            return changes.puts["async"].value
+
+    assert asyncio.run(main()) in (b"1", b"2")
+
+
+def test_every_method_works_in_a_callback(store):
+    results = []
+
+    def callback(future):
+        results.append(store.put("callback", b"1").result())
+        results.append(store.get("callback").result().value)
+        results.append(store.update("callback", lambda old: old + b"2").result())
+        results.append(next(store.watch("callback")).puts["callback"].value)
+
+    store.put("first", b"").add_done_callback(callback)
+    eventually(lambda: len(results) == 4, "the callback returns")
+    assert results[1::2] == [b"1", b"12"]
+
+
+def test_a_watch_has_the_whole_state_and_then_each_change(store):
+    store.write({"w/a": b"1", "w/b": b"\xff"}).result()
+    table = {}
+    with store.watch("w/") as watch:
+        for changes in watch:
+            table = dict(changes.puts) if changes.is_whole else table | changes.puts
+            for key in changes.deletes:
+                table.pop(key, None)
+            if changes.is_whole:
+                assert {key: entry.value for key, entry in table.items()} == {"w/a": b"1", "w/b": b"\xff"}
+                store.write({"w/c": b"3", "other": b""}, deletes=["w/a"]).result()
+            elif [*table] == ["w/b", "w/c"]:
+                break
+        cursor = watch.cursor
+    store.put("w/d", b"4").result()
+    again = next(store.watch("w/", after=cursor))
+    assert (again.is_whole, [*again.puts]) == (False, ["w/d"])
+
+
+def test_a_watch_that_fails_says_so_after_what_it_has(store):
+    watch = store.watch("fails")
+    waiting = watch._feed.next()  # as a coroutine whose wait was cancelled
+    assert waiting.result(PATIENCE).is_whole
+    watch._feed.fail(ConfigError("no more"))
+    assert next(watch).is_whole
+    with pytest.raises(ConfigError, match="no more"):
+        next(watch)
+
+
+def test_a_watch_that_is_closed_ends(store):
+    watch = store.watch("nothing/")
+    assert next(watch).puts == {}
+    watch.close()
+    assert [*watch] == []
+
+
+def test_a_key_goes_with_its_client(servers, store):
+    with Client(servers[0].clients) as other:
+        other.put("bound", b"1", bound=True).result()
+        assert store.get("bound").result()
+    assert store.get("bound").result() is None
+
+
+def test_a_key_goes_after_its_ttl(store):
+    store.put("long", b"1", ttl=300 * 86_400).result()
+    store.put("short", b"1", ttl=0.2).result()
+    eventually(lambda: store.get("short").result() is None, "the key goes")
+    assert store.get("long").result()
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda store: store.put(b"bytes", b""),
+        lambda store: store.put("", b""),
+        lambda store: store.put("x" * 1025, b""),
+        lambda store: store.put("\ud800", b""),
+        lambda store: store.put("x", "text"),
+        lambda store: store.put("x", b"", expect=-1),
+        lambda store: store.put("x", b"", expect=True),
+        lambda store: store.put("x", b"", ttl=0),
+        lambda store: store.put("x", b"", ttl=math.nan),
+        lambda store: store.put("x", b"", ttl=1, bound=True),
+        lambda store: store.get(None),
+        lambda store: store.get("x", max_age=-1),
+        lambda store: store.get("x", max_age="soon"),
+        lambda store: store.list(7),
+        lambda store: store.list(limit=0),
+        lambda store: store.delete(7),
+        lambda store: store.write({"x": b""}, deletes="x"),
+        lambda store: store.write({"x": b""}, deletes=["x"]),
+        lambda store: store.add("x", 1.5),
+        lambda store: store.update("x", b"new"),
+        lambda store: store.watch("x", after="yesterday"),
+        lambda store: store.apply("text"),
+        lambda store: store.call(print, 1),
+        lambda store: store.apply(b"no command of the Store"),
+    ],
+)
+def test_bad_input_is_refused_with_a_reason(store, call):
+    with pytest.raises(ConfigError):
+        call(store).result()
+
+
+def test_an_age_may_be_any_number():
+    assert [checked_max_age(age) for age in (0, 1.5, 10**400)] == [0.0, 1.5, math.inf]
+
+
+def test_a_value_that_is_too_large_is_refused_and_the_next_one_is_not(store):
+    largest = store.put("large", bytes(3_000_000))
+    for size in (4_000_000, 1 << 30):
+        with pytest.raises(CommandTooLargeError):
+            store.put("huge", bytes(size))
+    assert store.put("small", b"1").result() > largest.result()
+    with pytest.raises(CommandTooLargeError):
+        store.apply(bytes(5_000_000)).result()
+    store.put("text", b"no number").result()
+    with pytest.raises(CommandFailedError, match="NotANumber"):
+        store.add("text").result()
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"servers": ""},
+        {"servers": []},
+        {"servers": 7},
+        {"servers": "localhost"},
+        {"servers": ["http://localhost:7100"]},
+        {"servers": ["localhost:0"]},
+        {"ttl": 0},
+        {"ttl": None},
+        {"timeout": math.nan},
+        {"timeout": -1},
+        {"token": "two\r\nlines"},
+        {"follow": "no"},
+        {"tls": 5},
+    ],
+    ids=str,
+)
+def test_settings_that_make_no_sense_are_refused(settings):
+    with pytest.raises(ConfigError):
+        Client(**{"servers": "localhost:7100", **settings})
+
+
+def test_without_servers_every_call_ends_in_time_and_says_that_nothing_changed():
+    with Client([f"127.0.0.1:{port}" for port in free_ports(2)], timeout=0.3) as client:
+        writes = [client.put("x", b"1"), client.add("y"), client.update("z", lambda old: b"")]
+        with pytest.raises(NotAppliedError, match="refused"):
+            writes[0].result(PATIENCE)
+        with pytest.raises(NotAppliedError):
+            writes[1].result(PATIENCE)
+        for read in (client.get("x"), client.list(), writes[2]):
+            with pytest.raises(ReadTimeoutError):
+                read.result(PATIENCE)
+
+
+def test_a_server_that_never_answers_has_done_nothing_without_a_session():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        Client(f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.5) as client,
+    ):
+        write, read = client.put("x", b"1"), client.get("x")
+        # Opening a session changes nothing that a caller asked for.
+        with pytest.raises(NotAppliedError, match="was asked, and has not answered yet"):
+            write.result(PATIENCE)
+        with pytest.raises(ReadTimeoutError, match="was asked, and has not answered yet"):
+            read.result(PATIENCE)
+
+
+def test_a_closed_client_and_a_forked_one_say_so(servers):
+    client = Client(servers[0].clients)
+    client.put("fork", b"1").result()
+    hold, watch = client.lock("fork").acquire().result(), client.watch("fork")
+    next(watch)
+    table = client.mapping("fo")
+    assert table.keys() == {"rk"}
+    connection = watch._feed._wire._socket._plain
+    calls = [client.get, client.delete, client.add, lambda _: hold.check(), lambda _: hold.release()]
+    calls += [
+        lambda _: "rk" in table,
+        lambda _: len(table),
+        lambda _: [*table.items()],
+        lambda _: table.clear(),
+    ]
+    lock = client.lock("fork")
+    calls += [lambda _: lock.__enter__()]
+    pid = os.fork()
+    if not pid:
+        code = 1
+        try:
+            for call in calls:
+                try:
+                    call("fork")
+                except ForkedProcessError:
+                    code = 0
+                else:
+                    code = 2
+                    break
+            client.close()
+            watch.close()
+            connection.send(b"")  # fails if it was shut down, for our parent too
+        except OSError:
+            code = 3
+        finally:
+            os._exit(code)
+    assert os.waitpid(pid, 0)[1] == 0
+    assert client.get("fork").result().value == b"1"
+    client.close()
+    client.close()
+    with pytest.raises(NotAppliedError, match="closed"):
+        client.get("fork")
+
+
+def test_what_was_given_before_the_end_is_finished(servers, store):
+    with Client(servers[0].clients, timeout=PATIENCE) as client:
+        for number in range(100):
+            client.put(f"end/{number}", b"")
+        client.update("end/updated", lambda old: b"1")
+    assert len(store.list("end/").result()) == 101
+
+
+def test_a_failure_that_nobody_looks_at_is_logged(store, caplog):
+    with caplog.at_level(logging.WARNING, "pyraft"):
+        store.put("e", b"", expect=12345678)
+        store.put("seen", b"", expect=12345678).exception()
+        store.add("after").result()
+        eventually(lambda: caplog.records, "a warning")
+    assert len(caplog.records) == 1
+    assert "ConflictError" in caplog.text
+
+
+def test_with_certificates_and_tokens(tmp_path):
+    rights = Rights([("app", "write", hashlib.sha256(b"secret").hexdigest())])
+    tls = make_tls(tmp_path, "ours")
+    with running(tmp_path, size=1, tls=tls, rights=rights) as (server,):
+        with Client(server.clients, tls=tls, token="secret", timeout=PATIENCE) as client:
+            assert client.put("x", b"1").result()
+            assert next(client.watch("x")).puts["x"].value == b"1"
+        with Client(server.clients, tls=tls, token="wrong", timeout=PATIENCE) as client:
+            for future in (client.put("x", b"2"), client.get("x")):
+                with pytest.raises(ConfigError, match="token"):
+                    future.result()
+            with pytest.raises(ConfigError, match="token"):
+                next(client.watch("x"))
+        with Client(server.clients, token="secret", timeout=0.5) as client, pytest.raises(NotAppliedError):
+            client.put("x", b"3").result()
+
+
+def take_a_lock(client):
+    with client.lock("forgotten"):
+        pass
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda client: len(client.mapping("forgotten/")),
+        lambda client: next(client.watch("forgotten/")),
+        lambda client: client.queue("forgotten").take(timeout=0).result(),
+        take_a_lock,
+    ],
+)
+def test_a_client_that_is_forgotten_ends_whatever_it_was_used_for(servers, use):
+    """A cluster has room for ten thousand, and would keep each of them for as long as the program runs."""
+    client = Client(servers[0].clients, timeout=PATIENCE)
+    core = client._core
+    client.put("forgotten", b"1", bound=True).result()
+    use(client)
+    del client
+    gc.collect()
+    eventually(lambda: core.is_closed and not core.conversation.session, "its session is ended")
+
+
+def test_what_a_forgotten_client_has_made_goes_on(servers):
+    clients = [Client(servers[0].clients, timeout=PATIENCE) for _ in range(4)]
+    cores = [client._core for client in clients]
+    lock, watch = clients[0].lock("kept"), clients[1].watch("kept")
+    hold = clients[2].lock("held").acquire().result()
+    waiting = clients[3].lock("held").acquire()
+    del clients
+    gc.collect()
+    with lock, watch:
+        assert next(watch).is_whole
+    hold.check()
+    hold.release().result()
+    waiting.result().release().result()
+    del lock, watch, hold, waiting
+    gc.collect()
+    eventually(lambda: all(core.is_closed for core in cores), "they are not needed any more")
+
+
+def test_a_client_that_is_forgotten_or_closed_in_a_callback_ends(servers):
+    forgotten = Client(servers[0].clients, timeout=PATIENCE)
+    core = forgotten._core
+    forgotten.put("forgotten", b"1").result()
+    del forgotten
+    gc.collect()
+    eventually(lambda: core.is_closed and not core.conversation.session, "its session is ended")
+
+    client, closed = Client(servers[0].clients, timeout=PATIENCE), []
+
+    def close(future):
+        client.update("forgotten", lambda old: b"2")
+        client.close()
+        closed.append(future)
+
+    client.put("callback", b"1").add_done_callback(close)
+    eventually(lambda: closed, "it returns")
+    with Client(servers[0].clients) as other:
+        assert other.get("forgotten").result().value == b"2"

@@ -1,0 +1,143 @@
+"""Where a client goes when a server falls silent, and where it does not go."""
+
+from __future__ import annotations
+
+import json
+import random
+import threading
+
+import pytest
+
+from pyraft import Client, Store
+from pyraft.client.context import ClientRuntime
+from pyraft.client.http import events
+from pyraft.client.http.endpoints import Pace, Servers
+from pyraft.client.http.transport import Place
+from pyraft.store.codec import pack
+from tests.integration.client.test_failures import Mock, commands_sent, opened
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import running
+
+EVENT = {
+    "whole": True,
+    "more": False,
+    "index": 7,
+    "puts": [{"key": "x", "value": "1", "revision": 7}],
+    "deletes": [],
+}
+
+
+def test_a_watch_that_falls_silent_goes_on_at_another_member(monkeypatch):
+    monkeypatch.setattr(events, "_SILENCE", 0.3)
+    silent = Mock(lambda *request: None)
+    speaking = Mock(lambda *request: (200, b"id: 7\ndata: " + json.dumps(EVENT).encode() + b"\n"))
+    with silent.running() as one, speaking.running() as two, Client([one, two], follow=False) as client:
+        for _ in range(4):  # it begins at either
+            with client.watch() as watch:
+                assert [*next(watch).puts] == ["x"]
+
+
+@pytest.mark.parametrize("follow", [True, False])
+def test_behind_a_balancer_no_inner_address_is_asked(follow):
+    def refuse_after_one(method, path, body):
+        if path == "/v1/members":
+            return 200, json.dumps({"members": [{"clients": inner_place}]}).encode()
+        if body and len(commands_sent(outer)) > 1 and not is_back.is_set():
+            return 503, b"{}"
+        return answer(method, path, body)
+
+    def answer(method, path, body):
+        return (200, pack([1, 5, [pack([0, 7])]])) if body else opened(method, path, body)
+
+    outer, inner, is_back = Mock(refuse_after_one), Mock(answer), threading.Event()
+    with (
+        outer.running() as place,
+        inner.running() as inner_place,
+        Client(place, follow=follow, timeout=PATIENCE) as client,
+    ):
+        client.put("x", b"1").result()
+        if follow:
+            eventually(lambda: len(client._core.servers.all) == 2, "it knows the other member")
+        second = client.put("x", b"2")
+        eventually(lambda: len(commands_sent(outer)) > 5 or second.done(), "it has tried")
+        is_back.set()
+        second.result()
+        assert bool(inner.heard) == follow
+
+
+def test_a_leader_that_cannot_be_reached_from_here_is_tried_less_and_less():
+    """Behind a firewall each attempt takes seconds, and members go on naming it."""
+    now = [0.0]
+    runtime = ClientRuntime()
+    runtime.now = lambda: now[0]
+    servers = Servers("outer:1", True, runtime)
+    outer, inner = servers.first(), Place("inner", 1)
+    servers.learn([{"clients": "inner:1"}])
+
+    def count_attempts(seconds):
+        attempts, end = 0, now[0] + seconds
+        while now[0] < end:
+            now[0] += 0.1
+            servers.note_leader("inner:1")
+            if servers.leader == inner:
+                attempts += 1
+                servers.avoid(inner)
+                assert servers.after(inner) == outer
+        return attempts
+
+    assert count_attempts(600.0) < 20
+    now[0] += 60.0
+    servers.see(inner)  # it can be reached after all
+    servers.avoid(inner)
+    assert count_attempts(10.0) == 1
+
+
+def test_pauses_grow_to_a_second_and_differ():
+    pace = Pace(random.Random(1))
+    pauses = [pace.pause() for _ in range(12)]
+    assert pauses[0] == 0.0
+    for pause, longest in zip(pauses[1:], [0.01 * 2**n for n in range(7)] + [1.0] * 4, strict=True):
+        assert longest / 2 <= pause <= longest
+    assert len({*pauses[-4:]}) == 4
+    pace.reset()
+    assert pace.pause() == 0.0
+
+
+def test_a_copy_that_a_watch_keeps_is_the_store_in_the_end_however_little_is_remembered(tmp_path):
+    """What falls out of the ring comes back as the whole state."""
+    with (
+        running(tmp_path, size=1, fsm=Store(recent_bytes=300)) as (server,),
+        Client(server.clients, timeout=PATIENCE) as client,
+        client.watch("w/") as watch,
+    ):
+        rng, table = random.Random(3), {}
+        for number in range(400):
+            key = f"w/{rng.randrange(50)}"
+            last = client.delete(key) if rng.random() < 0.3 else client.put(key, b"%d" % number)
+            if number % 100 == 0:
+                last.result()
+        end = client.put("w/end", b"").result()
+        for changes in watch:
+            table = dict(changes.puts) if changes.is_whole else table | changes.puts
+            for key in changes.deletes:
+                table.pop(key, None)
+            if "w/end" in table:
+                break
+        assert table["w/end"].revision == end
+        assert [table[key] for key in sorted(table)] == client.list("w/").result()
+
+
+def test_a_watch_that_is_behind_hears_that_nothing_is_left(tmp_path):
+    """The whole state is told although it is empty: nobody may keep what was deleted."""
+    with (
+        running(tmp_path, size=1, fsm=Store(recent_bytes=300)) as (server,),
+        Client(server.clients, timeout=PATIENCE) as client,
+    ):
+        client.put("w/x", b"1").result()
+        with client.watch("w/") as watch:
+            assert [*next(watch).puts] == ["w/x"]
+        client.delete("w/x")
+        client.put("other", bytes(300)).result()  # the deletion falls out of the ring
+        with client.watch("w/", after=watch.cursor) as again:
+            changes = again._feed.next().result(PATIENCE)
+        assert (changes.is_whole, changes.puts) == (True, {})

@@ -1,0 +1,238 @@
+"""Servers that die, answer nothing or refuse, while a client writes."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from pyraft import (
+    Client,
+    ConfigError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    SessionEndedError,
+    StateFullError,
+)
+from pyraft.store.codec import pack, unpack
+from tests.e2e.cli.test_serve_processes import servers  # noqa: F401  (a fixture)
+from tests.support.clusters import PATIENCE, eventually
+
+
+def leader_of(client, processes):
+    """The process that leads, as the client hears of it."""
+    eventually(lambda: client._core.servers.leader, "the client knows the leader")
+    port = client._core.servers.leader.port
+    return next(process for process in processes if process.clients.endswith(f":{port}"))
+
+
+def test_nothing_is_lost_doubled_or_unknown_when_the_leader_is_killed(servers):  # noqa: F811
+    with Client([servers[0].clients], timeout=PATIENCE) as client:
+        before = [client.add("count") for _ in range(200)]
+        assert before[-1].result() == 200
+        eventually(lambda: len(client._core.servers.all) == 3, "the client knows the other members")
+        leader = leader_of(client, servers)
+        futures = []
+        for number in range(600):
+            futures.append(client.add("count"))
+            futures.append(client.put(f"key/{number}", b"%d" % number, expect=0))
+            if number == 300:
+                futures[-1].result()
+                leader.kill()
+        assert [future.result() for future in futures[::2]] == list(range(201, 801))
+        assert len({future.result() for future in futures[1::2]}) == 600  # a repeated one would be a conflict
+        assert len(client.list("key/").result()) == 600
+
+
+class Mock:
+    """A server that answers as a test wants: ``answer(method, path, body)`` gives status and body, or None for none."""
+
+    def __init__(self, answer):
+        self.answer, self.heard, self.is_over = answer, [], threading.Event()
+
+    @contextmanager
+    def running(self):
+        mock = self
+
+        class Handler(BaseHTTPRequestHandler):
+            protocol_version = "HTTP/1.1"
+
+            def do_POST(self):
+                body = self.rfile.read(int(self.headers.get("content-length", 0)))
+                order = unpack(body) if body else None
+                has_commands = order is not None and order[3]  # else it is a sign of life
+                request = self.command, self.path.partition("?")[0], order if has_commands else None
+                if self.command != "GET":
+                    mock.heard.append(request)
+                status, answer = mock.answer(*request) or (0, b"")
+                if not status:
+                    mock.is_over.wait(PATIENCE)
+                    return
+                self.send_response(status)
+                self.send_header("content-length", str(len(answer)))
+                self.end_headers()
+                self.wfile.write(answer)
+
+            do_GET = do_DELETE = do_POST
+
+            def log_message(self, *arguments):
+                pass
+
+        with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+            threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+            try:
+                yield f"127.0.0.1:{server.server_port}"
+            finally:
+                self.is_over.set()
+                server.shutdown()
+
+
+def opened(method, path, body):
+    """A session, and nothing else."""
+    if (method, path) == ("POST", "/v1/sessions"):
+        return 200, pack([1, 17, 1 << 20])
+    return (204, b"") if method == "DELETE" else None
+
+
+def test_a_command_without_an_answer_has_an_unknown_outcome_and_is_not_sent_again():
+    def answer(method, path, body):
+        if body is None or len(commands_sent(mock)) == 1:
+            return opened(method, path, body)
+        return 200, pack([1, 5, [pack([0, 7])] * len(body[3])])
+
+    mock = Mock(answer)
+    with mock.running() as place, Client(place, timeout=0.3, follow=False) as client:
+        with pytest.raises(OutcomeUnknownError):
+            client.put("first", b"1").result(PATIENCE)
+        eventually(lambda: len(commands_sent(mock)) > 1, "its number is used up")
+        assert client.put("second", b"2").result(PATIENCE) == 7
+    first, then, *_ = commands_sent(mock)
+    assert first[:2] == then[:2] == [1, 1]
+    assert b"first" in first[3][0]
+    assert not any(b"first" in command for command in then[3])
+
+
+def test_who_does_not_hear_whether_he_has_a_lock_may_ask_again():
+    """What he may get after all is given back."""
+    with Mock(opened).running() as place, Client(place, timeout=0.3, follow=False) as client:
+        for wait in (client.lock("x").acquire, client.queue("x").take, lambda: client.lock("x").acquire(9)):
+            text = str(wait().exception(PATIENCE))
+            while "nothing was changed" in text:  # the one before is still on its way
+                text = str(wait().exception(PATIENCE))
+            assert "ask again" in text
+            assert "read the state" not in text
+
+
+def test_no_session_is_opened_before_an_earlier_one_is_over():
+    def answer(method, path, body):
+        deletes = [one for one in mock.heard if one[0] == "DELETE"]
+        if method == "DELETE":
+            return (404, b"nothing of pyraft's") if len(deletes) < 3 else (204, b"")
+        if body is None:
+            return opened(method, path, body)
+        return (200, pack([1, 5, [pack([0, 7])] * len(body[3])])) if deletes else None
+
+    mock = Mock(answer)
+    with mock.running() as place, Client(place, timeout=0.3, follow=False) as client:
+        while not commands_sent(mock):
+            client.apply(b"of a state machine of one's own").exception(PATIENCE)
+        while client.put("next", b"").exception(PATIENCE) is not None:
+            pass
+    heard = [(method, path) for method, path, _ in mock.heard]
+    ended = [place for place, (method, _) in enumerate(heard) if method == "DELETE"][2]
+    assert ("POST", "/v1/sessions") not in heard[1:ended]
+
+
+@pytest.mark.parametrize(
+    "told",
+    [
+        (503, b"upstream connect error or reset before headers"),
+        (503, b'{"status": 503, "error": "Service Unavailable"}'),
+        (524, b"<html>a timeout occurred</html>"),
+    ],
+)
+def test_what_a_proxy_says_of_a_server_that_died_is_no_refusal(told):
+    def answer(method, path, body):
+        return told if body else opened(method, path, body)
+
+    mock = Mock(answer)
+    with mock.running() as place, Client(place, timeout=0.3, follow=False) as client:
+        while not commands_sent(mock):
+            error = client.put("first", b"1").exception(PATIENCE)
+        assert isinstance(error, OutcomeUnknownError)
+        with pytest.raises((NotAppliedError, OutcomeUnknownError)):
+            client.put("second", b"2").result(PATIENCE)
+    for _, number, _, (first, *_), _ in commands_sent(mock):
+        assert number == 1
+        assert b"second" not in first  # it would get the answer of the other one
+
+
+def commands_sent(mock):
+    return [body for _, _, body in mock.heard if body is not None]
+
+
+def test_a_refused_command_was_not_applied():
+    def answer(method, path, body):
+        return (503, b'{"error": "busy"}') if body else opened(method, path, body)
+
+    with (
+        Mock(answer).running() as place,
+        Client(place, timeout=0.3) as client,
+    ):
+        # One that is on its way just when its time ends is unknown.
+        errors = (client.put("x", b"1").exception(PATIENCE) for _ in range(20))
+        refused = next(error for error in errors if isinstance(error, NotAppliedError))
+        assert "busy" in str(refused)
+
+
+@pytest.mark.parametrize(
+    ("status", "error"),
+    [(401, ConfigError), (404, ConfigError), (507, StateFullError), (410, SessionEndedError)],
+)
+def test_what_no_server_will_ever_do_ends_at_once(status, error):
+    def answer(method, path, body):
+        return (status, b"{}") if status == 507 or body else opened(method, path, body)
+
+    with Mock(answer).running() as place, Client(place, timeout=PATIENCE * 2) as client, pytest.raises(error):
+        client.put("x", b"1").result(PATIENCE)
+
+
+def test_a_command_that_the_servers_refuse_takes_no_other_with_it():
+    def answer(method, path, body):
+        if body is None:
+            return opened(method, path, body)
+        bad = [number for number, command in enumerate(body[3], body[1]) if b"bad" in command]
+        if bad:
+            return 400, b'{"error": "it is bad", "number": %d}' % bad[0]
+        return 200, pack([1, 5, [pack([0, body[1] + number]) for number in range(len(body[3]))]])
+
+    with Mock(answer).running() as place, Client(place, timeout=PATIENCE) as client:
+        futures = [client.put(key, b"") for key in ("good", "bad", "fine")]
+        assert futures[0].result() == 1
+        with pytest.raises(ConfigError, match="it is bad"):
+            futures[1].result()
+        assert futures[2].result() == 2  # numbers have no gaps
+
+
+def test_after_the_end_of_a_session_comes_another_one():
+    def answer(method, path, body):
+        if body is None:
+            return opened(method, path, body)
+        if len(commands_sent(mock)) == 1:
+            return 410, b"{}"
+        return 200, pack([1, 5, [pack([0, 7])] * len(body[3])])
+
+    mock = Mock(answer)
+    with mock.running() as place, Client(place, timeout=PATIENCE) as client:
+        with pytest.raises(SessionEndedError, match="a Client opens by itself"):
+            client.put("x", b"1").result()
+        assert client.put("y", b"1").result() == 7
+
+
+def test_an_answer_that_is_no_answer_of_pyraft_ends_in_time():
+    with Mock(lambda *request: (200, b"<html>")).running() as place, Client(place, timeout=0.3) as client:
+        for future in (client.put("x", b"1"), client.get("x")):
+            with pytest.raises((NotAppliedError, TimeoutError), match=r"not of pyraft|not applied"):
+                future.result(PATIENCE)

@@ -1,0 +1,92 @@
+"""Locks and queue items of real clients while a backup is restored."""
+
+from __future__ import annotations
+
+import io
+import sys
+
+import pytest
+
+from pyraft import LockLostError, SessionEndedError
+from pyraft.client import Client
+from tests.e2e.cli.test_lock import has_ended, start
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask, running
+
+
+@pytest.fixture
+def server(tmp_path):
+    with running(tmp_path, size=1) as (server,):
+        assert ask(server, "PUT", "/v1/keys/colour", b"red").status == 204
+        yield server
+
+
+def backup_of(server):
+    return ask(server, "GET", "/v1/backup").body
+
+
+def over_http(server, backup):
+    assert ask(server, "PUT", "/v1/backup", backup).status == 204
+
+
+def through_raft(server, backup):
+    server.raft.restore(io.BytesIO(backup)).result(PATIENCE)
+
+
+@pytest.mark.parametrize("restore", [over_http, through_raft])
+def test_a_holder_learns_of_the_loss_before_the_lock_is_granted_again(server, restore):
+    with Client(server.clients, ttl=2) as first, Client(server.clients) as second:
+        backup = backup_of(server)
+        hold = first.lock("payroll").acquire().result(PATIENCE)
+        restore(server, backup)
+
+        other = second.lock("payroll").acquire().result(PATIENCE)
+
+        with pytest.raises(LockLostError):
+            hold.check()
+        assert other.token > hold.token
+
+
+@pytest.mark.parametrize("restore", [over_http, through_raft])
+def test_acknowledging_an_earlier_job_does_not_consume_a_new_item(server, restore):
+    with Client(server.clients, ttl=30) as worker, Client(server.clients) as sender:
+        waiting = worker.queue("mails").take()
+        eventually(lambda: server.fsm.fsm.waiting("mails"), "the worker waits")
+        backup = backup_of(server)
+        sender.queue("mails").put(b"to ann").result(PATIENCE)
+        job = waiting.result(PATIENCE)
+        restore(server, backup)
+
+        with Client(server.clients) as later:
+            later.queue("mails").put(b"to bob").result(PATIENCE)
+            job.done().exception(PATIENCE)
+
+            assert later.queue("mails").take(timeout=0).result(PATIENCE).item == b"to bob"
+
+
+def test_a_waiter_from_the_backup_is_told_that_its_session_ended(server):
+    with Client(server.clients, ttl=2) as worker:
+        waiting = worker.queue("mails").take()
+        eventually(lambda: server.fsm.fsm.waiting("mails"), "the worker waits")
+        over_http(server, backup_of(server))
+
+        assert isinstance(waiting.exception(PATIENCE), SessionEndedError)
+        worker.queue("mails").put(b"to ann").result(PATIENCE)
+        assert worker.queue("mails").take().result(PATIENCE).item == b"to ann"
+
+
+def test_pyraft_lock_has_stopped_its_program_before_the_lock_is_granted_again(server):
+    backup = backup_of(server)
+    program = "import os, time; print(os.getpid(), flush=True); time.sleep(600)"
+    with (
+        start(server, "--ttl", "3", "nightly", "--", sys.executable, "-c", program) as process,
+        Client(server.clients) as client,
+    ):
+        try:
+            pid = process.stdout.readline()
+            over_http(server, backup)
+
+            with client.lock("nightly"):
+                assert has_ended(pid)
+        finally:
+            process.terminate()

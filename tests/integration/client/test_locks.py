@@ -1,0 +1,344 @@
+"""Locks, semaphores, elections and queues: one holder, whatever becomes of clients and servers."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import io
+import threading
+import time
+
+import pytest
+
+from pyraft import (
+    Client,
+    CommandFailedError,
+    ConfigError,
+    LockLostError,
+    LockTimeoutError,
+    NotAppliedError,
+    SessionEndedError,
+    TransportError,
+    WouldDeadlockError,
+)
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask, running
+from tests.support.threads import in_thread
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("servers")) as servers:
+        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        yield servers
+
+
+@pytest.fixture
+def clients(servers):
+    """Two, at different members."""
+    with (
+        Client(servers[0].clients, timeout=PATIENCE, follow=False) as one,
+        Client(servers[1].clients, timeout=PATIENCE, follow=False) as two,
+    ):
+        yield one, two
+
+
+def is_idle(servers, name):
+    """Nobody has it, and nobody waits."""
+    store = servers[0].fsm.fsm
+    return not store.holders(name) and not store.waiting(name)
+
+
+def end_session(servers, client):
+    """As an operator may, or the keeper after silence."""
+    assert ask(servers[0], "DELETE", f"/v1/sessions/{client._core.conversation.session}").status == 204
+
+
+def test_one_has_it_and_the_next_one_gets_it(servers, clients):
+    one, two = clients
+    with one.lock("a", note=b"one") as first:
+        first.check()
+        assert [holder.note for holder in two.lock("a").holders().result()] == [b"one"]
+        waiting = two.lock("a").acquire()
+        with pytest.raises(LockTimeoutError):
+            two.lock("a").acquire(timeout=0).result()
+        assert not waiting.done()
+    second = waiting.result(PATIENCE)
+    assert second.token > first.token
+    with pytest.raises(LockLostError):
+        first.check()
+    assert first.lost.done()
+    assert not second.lost.done()
+    second.release().result()
+    eventually(lambda: is_idle(servers, "a"), "it is free")
+
+
+def test_who_has_too_many_commands_waiting_can_give_back_all_the_same(clients, monkeypatch):
+    """A program that fails because of them leaves its lock just then."""
+    monkeypatch.setattr("pyraft.client.outbox._MOST_WAITING", 3)
+    one, two = clients
+    hold = one.lock("full").acquire().result()
+    wire, may_go_on = one._core.conversation._wire, threading.Event()
+    ask_server = wire.ask
+    monkeypatch.setattr(wire, "ask", lambda *question: may_go_on.wait(PATIENCE) and ask_server(*question))
+    futures = []
+    with pytest.raises(NotAppliedError, match="wait already"):
+        while True:
+            futures.append(one.add("full"))
+    released = hold.release()
+    may_go_on.set()
+    released.result()
+    assert futures[-1].result() == len(futures)
+    two.lock("full").acquire(timeout=PATIENCE).result().release().result()
+
+
+def test_a_body_never_runs_without_the_lock(clients):
+    one, two = clients
+    with one.lock("b"):
+        for timeout in (0, 0.05):
+            with pytest.raises(LockTimeoutError), two.lock("b", timeout=timeout):
+                pytest.fail("it was entered")
+
+
+def test_threads_that_share_a_lock_exclude_each_other(servers, clients):
+    lock = clients[0].lock("threads")
+    inside, most = [], []
+
+    def work():
+        for _ in range(5):
+            with lock:
+                inside.append(1)
+                most.append(len(inside))
+                inside.pop()
+
+    for joined in [in_thread(work) for _ in range(4)]:
+        assert joined() is None
+    assert most == [1] * 20
+    eventually(lambda: is_idle(servers, "threads"), "it is free")
+
+
+def test_a_semaphore_has_slots_and_a_hold_can_be_released_on_another_thread(servers, clients):
+    one = clients[0]
+    holds = [client.lock("slots", slots=2).acquire().result() for client in clients]
+    third = one.lock("slots", slots=2).acquire()
+    with pytest.raises(CommandFailedError, match="WrongShelf"):
+        one.lock("slots").acquire().result()
+    assert not third.done()
+    assert in_thread(lambda: holds[0].release().result())() is None
+    third.result(PATIENCE).release().result()
+    holds[1].release().result()
+    eventually(lambda: is_idle(servers, "slots"), "it is free")
+
+
+def test_the_end_of_a_session_is_told_to_who_has_and_to_who_waits(servers, clients):
+    one = clients[0]
+    lock = one.lock("ended")
+    with pytest.raises(LockLostError), lock as hold:
+        waiting = one.lock("ended").acquire()
+        eventually(lambda: servers[0].fsm.fsm.waiting("ended"), "it stands in line")
+        end_session(servers, one)
+        hold.lost.result(PATIENCE)
+        with pytest.raises(LockLostError):
+            hold.check()
+    with pytest.raises(SessionEndedError):
+        waiting.result(PATIENCE)
+    with lock:  # with a new session
+        pass
+
+
+def test_who_leaves_a_lock_is_told_if_he_lost_it_without_hearing_of_it(servers, clients):
+    """An operator may end a session, or restore a backup that knows nothing of it."""
+    one, _ = clients
+    with pytest.raises(LockLostError), one.lock("unheard"):
+        end_session(servers, one)
+
+    async def main():
+        with pytest.raises(LockLostError):
+            async with one.lock("unheard"):
+                end_session(servers, one)
+
+    asyncio.run(main())
+    with one.lock("unheard") as hold:
+        hold.release().result()  # that is no loss
+
+
+def test_it_is_lost_before_another_one_has_it(servers, clients):
+    """The holder's servers do not answer any more: its own clock ends it."""
+    lost_at, taken_at = [], []
+    with Client(servers[0].clients, ttl=1.0, follow=False) as one:
+        hold = one.lock("silent").acquire().result()
+        hold.when_lost(lambda: lost_at.append(time.monotonic()))
+        waiting = clients[1].lock("silent").acquire()
+        waiting.add_done_callback(lambda done: taken_at.append(time.monotonic()))
+        one._core.conversation._wire.ask = never  # as if every packet was dropped
+        second = waiting.result(PATIENCE)
+        eventually(lambda: taken_at, "the time is noted")
+        assert lost_at[0] < taken_at[0]
+        assert hold.lost.done()
+        assert hold.token < second.token
+
+
+def test_it_is_lost_when_a_state_is_restored_that_does_not_know_of_it(tmp_path):
+    with (
+        running(tmp_path, size=1) as (server,),
+        Client(server.clients, ttl=1) as one,
+        Client(server.clients) as two,
+    ):
+        one.put("opens a session", b"").result()
+        backup = io.BytesIO()
+        server.raft.backup(backup).result(PATIENCE)
+        hold = one.lock("restored").acquire().result()
+        backup.seek(0)
+        server.raft.restore(backup).result(PATIENCE)
+        two.lock("restored").acquire().result()
+        hold.lost.result(PATIENCE)
+
+
+def never(place, question, seconds):
+    threading.Event().wait(seconds)
+    raise TransportError("nothing came")
+
+
+def test_a_body_of_a_coroutine_is_cancelled_when_the_lock_is_lost(servers, clients):
+    one, _ = clients
+
+    async def main():
+        with pytest.raises(LockLostError):
+            async with one.lock("election", note=b"host7") as hold:
+                hold.check()
+                end_session(servers, one)
+                await asyncio.sleep(PATIENCE)
+        async with one.lock("election"):
+            await asyncio.sleep(0)
+        with pytest.raises(WouldDeadlockError, match="async with"), one.lock("election"):
+            pytest.fail("it was entered")
+        return asyncio.current_task().cancelling()
+
+    assert asyncio.run(main()) == 0
+
+
+def test_who_gives_up_leaves_the_line(servers, clients):
+    one, two = clients
+
+    async def give_up(seconds):
+        async with asyncio.timeout(seconds):
+            await two.lock("given up").acquire()
+
+    with one.lock("given up"):
+        for seconds in (0, 0.001, 0.01, 0.1):
+            with pytest.raises(TimeoutError):
+                asyncio.run(give_up(seconds))
+        eventually(lambda: not servers[0].fsm.fsm.waiting("given up"), "nobody stands in line")
+    two.lock("given up").acquire()  # nobody takes it
+    gc.collect()
+    eventually(lambda: is_idle(servers, "given up"), "nobody has it")
+
+
+def test_what_nobody_takes_any_more_waits_for_no_garbage_collector(servers, clients):
+    """In a program that does nothing but wait, that one may never come."""
+    one, two = clients
+    jobs = one.queue("untaken")
+    gc.disable()
+    try:
+        with one.lock("untaken lock"):
+            for call in (two.lock("untaken lock").acquire, two.queue("untaken").take):
+                for timeout in (None, PATIENCE):
+                    with pytest.raises(TimeoutError):
+                        call(timeout).result(0.01)
+            store = servers[0].fsm.fsm
+            eventually(lambda: store.waiting("untaken") == store.waiting("untaken lock") == 2, "they wait")
+        eventually(lambda: is_idle(servers, "untaken lock"), "nobody has it")
+        jobs.put(b"item").result()
+        job = jobs.take(PATIENCE).result()
+        assert job is not None and job.attempt == 3
+        job.done().result()
+    finally:
+        gc.enable()
+
+
+@pytest.mark.parametrize("name", ["a/b", "'quotes\"", "line\nend", "замок 🔒"], ids=ascii)
+def test_any_text_is_a_name(servers, clients, name):
+    with clients[0].lock(name), pytest.raises(LockTimeoutError), clients[1].lock(name, timeout=0):
+        pass
+    eventually(lambda: is_idle(servers, name), "it is free")
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda client: client.lock(""),
+        lambda client: client.lock(b"bytes"),
+        lambda client: client.lock("x", slots=0),
+        lambda client: client.lock("x", slots=True),
+        lambda client: client.lock("x", note="text"),
+        lambda client: client.lock("x", note=bytes(1025)),
+        lambda client: client.lock("x", timeout=-1),
+        lambda client: client.lock("x").acquire(timeout="soon"),
+        lambda client: client.queue(7),
+        lambda client: client.queue("x").put("text"),
+    ],
+)
+def test_bad_input_is_refused(clients, call):
+    with pytest.raises(ConfigError):
+        call(clients[0])
+
+
+def test_each_job_is_done_once(servers, clients):
+    jobs = clients[0].queue("jobs")
+    for number in range(10):
+        jobs.put(b"%d" % number)
+    done = []
+
+    def work(client):
+        while job := client.queue("jobs").take(timeout=0.5).result():
+            with job:
+                done.append(int(job.item))
+
+    for joined in [in_thread(lambda client=client: work(client)) for client in clients]:
+        assert joined() is None
+    assert sorted(done) == [*range(10)]
+    eventually(lambda: is_idle(servers, "jobs"), "it is free")
+
+
+def test_a_job_that_is_done_stays_done_when_the_client_is_closed_at_once(servers):
+    with Client(servers[0].clients) as client:
+        jobs = client.queue("last")
+        jobs.put(b"once").result()
+        done = jobs.take().result().done()
+        released = client.lock("last lock").acquire().result().release()
+    assert done.result() is None
+    assert released.result() is None
+    with Client(servers[0].clients) as client:
+        assert client.queue("last").take(timeout=0).result() is None
+
+
+def test_a_job_that_failed_goes_back_to_its_place(servers, clients):
+    one, two = clients
+    jobs = one.queue("fails")
+    assert jobs.put(b"first").result() < jobs.put(b"second").result()
+    with pytest.raises(ZeroDivisionError), jobs.take().result():
+        1 / 0  # noqa: B018
+    job = two.queue("fails").take().result()
+    assert (job.item, job.attempt) == (b"first", 2)
+    end_session(servers, two)  # as if that process had died
+    again = jobs.take().result()
+    assert (again.item, again.attempt) == (b"first", 3)
+    assert again.token > job.token
+    with pytest.raises(LockLostError):
+        job.done().result()
+    again.done().result()
+    with jobs.take().result() as second:
+        assert second.item == b"second"
+    assert jobs.take(timeout=0).result() is None
+
+
+def test_items_as_large_as_a_command_may_be_are_handed_out(servers, clients):
+    jobs, item = clients[0].queue("large"), bytes(2_500_000)
+    jobs.put(item).result()
+    for attempt in (1, 2):
+        job = jobs.take(timeout=0).result()
+        assert (job.item, job.attempt) == (item, attempt)
+        job.give_back().result()
+    with clients[1].queue("large").take().result() as job:
+        assert job.item == item
+    eventually(lambda: is_idle(servers, "large"), "it is done")

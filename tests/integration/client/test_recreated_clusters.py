@@ -1,0 +1,185 @@
+"""Programs go on while their cluster is set up anew at the same addresses, where it gives out the same ids again."""
+
+from __future__ import annotations
+
+import io
+import shutil
+
+import pytest
+
+from pyraft import Client, SessionEndedError
+from pyraft.server import Server
+from tests.support.clusters import ALONE, PATIENCE, config, eventually
+from tests.support.http_clusters import ask, running
+from tests.support.ports import free_ports
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Start the only server of a cluster, at the same addresses each time; ``is_hidden``: clients do not find it."""
+    port, public, hidden = (f"127.0.0.1:{port}" for port in free_ports(3))
+
+    def start(is_hidden=False):
+        return Server(
+            tmp_path / "n1",
+            id="n1",
+            address=port,
+            clients=hidden if is_hidden else public,
+            bootstrap={"n1": port},
+            config=config(ALONE),
+        )
+
+    return start
+
+
+def test_a_program_does_not_take_anothers_session_for_its_own(start, tmp_path):
+    with start() as server:
+        for number in range(10):
+            ask(server, "PUT", f"/v1/keys/old/{number}", b"")
+        old = Client(server.clients, timeout=PATIENCE)
+        old.put("old", b"").result()
+        session = old._core.conversation.session
+    shutil.rmtree(tmp_path / "n1")
+    with start() as server, old, Client(server.clients, timeout=PATIENCE) as new:
+        while ask(server, "GET", "/v1/keys").json["index"] < session - 1:
+            ask(server, "POST", "/v1/keys/count")
+        new.put("first", b"new").result()
+        assert new._core.conversation.session == session, "both clients have sessions of one id"
+
+        with pytest.raises(SessionEndedError):
+            old.put("second", b"old").result()
+        for number in range(3):
+            old.put(f"old/{number}", b"").result()
+            new.put(f"new/{number}", b"").result()
+
+        keys = [entry.key for entry in new.list().result()]
+        assert keys == ["count", "first", "new/0", "new/1", "new/2", "old/0", "old/1", "old/2"]
+
+
+def test_a_program_that_ends_takes_nobody_elses_lock_with_it(start, tmp_path):
+    with start() as server:
+        for number in range(10):
+            ask(server, "PUT", f"/v1/keys/old/{number}", b"")
+        old = Client(server.clients, timeout=PATIENCE)
+        old.put("old", b"").result()
+        session = old._core.conversation.session
+    shutil.rmtree(tmp_path / "n1")
+    with start() as server, Client(server.clients, timeout=PATIENCE) as new:
+        while ask(server, "GET", "/v1/keys").json["index"] < session - 1:
+            ask(server, "POST", "/v1/keys/count")
+        with new.lock("report") as hold:
+            assert new._core.conversation.session == session, "both clients have sessions of one id"
+            old.close()
+            assert [holder.token for holder in new.lock("report").holders().result()] == [hold.token]
+
+
+def test_who_gives_back_an_old_lock_does_not_give_back_a_new_one(start, tmp_path):
+    """Tickets are log indexes, too, and both are of one client and one name."""
+    with start() as server:
+        client = Client(server.clients, ttl=1.0, timeout=PATIENCE)
+        for number in range(10):
+            ask(server, "PUT", f"/v1/keys/old/{number}", b"")
+        first = client.lock("report").acquire().result()
+    shutil.rmtree(tmp_path / "n1")
+    with start() as server, client:
+        first.lost.result(PATIENCE)
+        while ask(server, "GET", "/v1/keys").json["index"] < first._ticket - 2:
+            ask(server, "POST", "/v1/keys/count")
+        second = client.lock("report").acquire().result()
+        assert second._ticket == first._ticket
+        first.release().result()
+        assert [holder.token for holder in client.lock("report").holders().result()] == [second.token]
+
+
+def fill(server, name, count):
+    for number in range(count):
+        ask(server, "PUT", f"/v1/keys/k/{name}/{number}", b"1")
+
+
+def begin_anew(start, tmp_path):
+    """A cluster that comes past the indexes of the old one before anybody who followed that finds it."""
+    shutil.rmtree(tmp_path / "n1")
+    with start(is_hidden=True) as server:
+        fill(server, "new", 30)
+
+
+def follow_old_keys(start):
+    """A client, and its mapping of ten keys of the cluster that is gone soon."""
+    with start() as server:
+        client = Client(server.clients, timeout=PATIENCE)
+        fill(server, "old", 10)
+        table = client.mapping("k/")
+        assert len(table) == 10
+    return client, table
+
+
+def assert_follows_the_new(start, client, table):
+    with start() as server, client:
+        ask(server, "PUT", "/v1/keys/k/last", b"1")
+        eventually(lambda: "last" in table, "it follows")
+        assert set(table) == {"last", *(f"new/{number}" for number in range(30))}
+
+
+def test_a_mapping_forgets_the_keys_of_a_cluster_that_is_gone(start, tmp_path):
+    client, table = follow_old_keys(start)
+    begin_anew(start, tmp_path)
+    assert_follows_the_new(start, client, table)
+
+
+def test_a_mapping_forgets_what_it_wrote_and_deleted_in_a_cluster_that_is_gone(start, tmp_path):
+    """Also what servers had not told it yet, and what has a greater index than the new cluster."""
+    client, table = follow_old_keys(start)
+    table._copy.put({"k/lost": b"1"}, 1000)
+    table._copy.deleted("k/new/0", 1000)
+    begin_anew(start, tmp_path)
+    assert_follows_the_new(start, client, table)
+
+
+def test_a_watch_says_that_all_is_new(start, tmp_path):
+    with start() as server:
+        client = Client(server.clients, timeout=PATIENCE)
+        fill(server, "old", 10)
+        watch = client.watch()
+        assert len(next(watch).puts) == 10
+        cursor = watch.cursor
+    begin_anew(start, tmp_path)
+    with start(), client:
+        for changes in (next(watch), next(client.watch(after=cursor))):
+            assert changes.is_whole
+            assert set(changes.puts) == {f"k/new/{number}" for number in range(30)}
+
+
+def test_a_watch_goes_on_when_its_server_has_started_again(start):
+    with start() as server:
+        client = Client(server.clients, timeout=PATIENCE)
+        fill(server, "old", 10)
+        watch = client.watch()
+        assert len(next(watch).puts) == 10
+    with start(is_hidden=True) as server:
+        fill(server, "new", 3)
+    with start(), client:
+        keys = set()
+        while len(keys) < 3:
+            changes = next(watch)
+            assert not changes.is_whole
+            keys.update(changes.puts)
+        assert keys == {"k/new/0", "k/new/1", "k/new/2"}
+
+
+def test_a_watch_hears_of_the_state_of_another_cluster_that_has_as_many_commands(tmp_path):
+    """Their indexes are the same, and mean something else."""
+    with running(tmp_path / "ours", 1) as (ours,), running(tmp_path / "theirs", 1) as (theirs,):
+        for server in (ours, theirs):
+            ask(server, "PUT", "/v1/keys/x", server.clients.encode())
+        assert ours.fsm.fsm.index == theirs.fsm.fsm.index
+        backup = io.BytesIO()
+        theirs.raft.backup(backup).result(PATIENCE)
+        with Client(ours.clients, timeout=PATIENCE) as client, client.watch() as watch:
+            assert next(watch).puts["x"].value == ours.clients.encode()
+            backup.seek(0)
+            ours.raft.restore(backup).result(PATIENCE)
+            changes = watch._feed.next().result(PATIENCE)
+            assert changes.is_whole
+            assert watch._feed.taken(changes).puts["x"].value == theirs.clients.encode()
+            ask(ours, "PUT", "/v1/keys/y", b"")
+            assert [*watch._feed.next().result(PATIENCE).puts] == ["y"]

@@ -1,0 +1,113 @@
+"""Members that do not let a client in, while others do: tokens, rights and versions change on one after the other."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import ExitStack
+
+import pytest
+
+from pyraft import Client, ConfigError, NotAppliedError, ReadTimeoutError
+from pyraft.server import Rights
+from pyraft.store.codec import pack
+from tests.integration.client.test_failures import Mock, commands_sent, opened
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import running
+from tests.support.ports import free_ports
+
+CLOSED = (401, 403, 404, 405, 421)
+
+
+def rights_for(right, *tokens):
+    return Rights([(token, right, hashlib.sha256(token.encode()).hexdigest()) for token in tokens])
+
+
+def test_one_member_with_the_new_token_is_enough(tmp_path):
+    """The first one knows an old token only, the second one lets the new one read."""
+    rights = {
+        "n1": rights_for("write", "old"),
+        "n2": rights_for("read", "new"),
+        "n3": rights_for("write", "new"),
+    }
+    with running(tmp_path, each=lambda id: {"rights": rights[id]}) as servers:
+        places = [server.clients for server in servers]
+        with ExitStack() as stack:
+            clients = [stack.enter_context(Client(places, timeout=PATIENCE, token="new")) for _ in range(6)]
+            counts = [client.add("count") for client in clients for _ in range(20)]  # they begin anywhere
+            assert sorted(future.result() for future in counts) == [*range(1, 121)]
+            for client in clients:
+                assert client.get("count").result().value == b"120"
+                with client.watch() as watch:
+                    assert next(watch).puts["count"].value == b"120"
+                with client.lock("x"):
+                    pass
+        with Client(places, timeout=PATIENCE * 2, token="nobody's") as client:
+            for future in (client.put("x", b"1"), client.get("x")):
+                with pytest.raises(ConfigError, match="does not know that token"):
+                    future.result(PATIENCE)
+            with client.watch() as watch, pytest.raises(ConfigError, match="does not know that token"):
+                next(watch)
+
+
+def answer_all(method, path, body):
+    return (200, pack([1, 5, [pack([0, 7])] * len(body[3])])) if body else opened(method, path, body)
+
+
+@pytest.mark.parametrize("status", CLOSED)
+def test_a_command_goes_on_where_it_is_let_in_and_is_sent_there_once(status):
+    def refuse_commands(method, path, body):
+        return (status, b"{}") if body else opened(method, path, body)
+
+    closed, open_ = Mock(refuse_commands), Mock(answer_all)
+    with closed.running() as one, open_.running() as two:
+        for _ in range(4):  # it begins at either
+            with Client([one, two], follow=False, timeout=PATIENCE) as client:
+                assert client.put("x", b"1").result() == 7
+    assert len(commands_sent(open_)) == 4
+
+
+@pytest.mark.parametrize("status", CLOSED)
+def test_behind_a_balancer_the_next_connection_may_be_let_in(status):
+    def answer(method, path, body):
+        return (status, b"{}") if len(balancer.heard) in (1, 3) else answer_all(method, path, body)
+
+    balancer = Mock(answer)
+    with balancer.running() as place, Client(place, follow=False, timeout=PATIENCE) as client:
+        assert client.put("x", b"1").result() == 7
+
+
+def test_who_is_refused_while_another_member_is_away_hears_of_both():
+    nobody = f"127.0.0.1:{free_ports(1)[0]}"
+    refusing = Mock(lambda *request: (401, b'{"error": "a stranger"}'))
+    with refusing.running() as place, Client([place, nobody], timeout=0.5) as client:
+        for future, kind in ((client.put("x", b"1"), NotAppliedError), (client.get("x"), ReadTimeoutError)):
+            with pytest.raises(kind, match="a stranger"):
+                future.result(PATIENCE)
+
+
+def test_a_refusal_stands_once_the_others_stay_away(monkeypatch):
+    monkeypatch.setattr("pyraft.client.http.retry._HOPE_SECONDS", 0.2)
+    nobody = f"127.0.0.1:{free_ports(1)[0]}"
+    refusing = Mock(lambda *request: (401, b'{"error": "a stranger"}'))
+    with refusing.running() as place, Client([place, nobody], timeout=PATIENCE * 2) as client:
+        with client.watch() as watch, pytest.raises(ConfigError, match="a stranger"):
+            next(watch)
+        for future in (client.put("x", b"1"), client.get("x")):
+            with pytest.raises(ConfigError, match="a stranger"):
+                future.result(PATIENCE)
+
+
+def test_a_lock_is_given_back_once_the_servers_let_us_in_again(tmp_path):
+    """As when a token was missing in a new file for a moment: its session lives on, and others wait for the lock."""
+    rights = Rights([("ann", "write", hashlib.sha256(b"ann").hexdigest())])
+    others = Rights([("bob", "write", hashlib.sha256(b"bob").hexdigest())])
+    with running(tmp_path, size=1, rights=rights) as (server,):
+        ann = Client(server.clients, token="ann", ttl=60)
+        hold = ann.lock("x").acquire().result()
+        known, rights._tokens = rights._tokens, others._tokens
+        with pytest.raises(ConfigError, match="does not know that token"):
+            hold.release().result()
+        rights._tokens = known
+        eventually(lambda: not server.fsm.fsm.holders("x"), "it is free")
+        assert server.fsm.open
+        ann.close()

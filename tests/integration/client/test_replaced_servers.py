@@ -1,0 +1,61 @@
+"""Programs go on while every server of their cluster gives way to another one."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import pytest
+
+from pyraft import Client, LockTimeoutError
+from pyraft.client.http import endpoints as known
+from pyraft.server import Server
+from pyraft.server.http import watch as watching
+from tests.support.clusters import PATIENCE, config, eventually
+from tests.support.http_clusters import running
+from tests.support.ports import free_ports
+
+
+def replace(stack, root, old, number, programs):
+    """A server with another address joins, and once ``programs`` have heard of it ``old`` leaves and stops."""
+    id = f"m{number}"
+    server = Server(
+        root / id,
+        id=id,
+        address=f"127.0.0.1:{free_ports(1)[0]}",
+        clients="127.0.0.1:0",
+        join=old.clients,
+        config=config(1.0),
+    )
+    stack.enter_context(server)
+    eventually(lambda: server.raft.status().configuration.is_voter(id), "it votes")
+    host, port = server.clients.split(":")
+    for program in programs:
+        eventually(lambda program=program: (host, int(port)) in program._core.servers.all, "it is known")
+    gateway = server._app.gateway
+    gateway.change("remove", old.raft.status().id, timeout=PATIENCE).result(PATIENCE)
+    old.stop()
+    return server
+
+
+def test_a_lock_a_watch_and_a_queue_outlive_all_servers_that_they_began_with(tmp_path, monkeypatch):
+    """However fast the servers are replaced: nobody waits for the time to look for new ones."""
+    monkeypatch.setattr(known, "_LOOK_SECONDS", 3600.0)
+    monkeypatch.setattr(watching, "_SIGN_SECONDS", 0.5)
+    with ExitStack() as stack:
+        servers = stack.enter_context(running(tmp_path))
+        ours, listener = [stack.enter_context(Client(servers[0].clients, timeout=PATIENCE)) for _ in range(2)]
+        hold = ours.lock("office").acquire().result()
+        ours.queue("mails").put(b"first").result()
+        watch = listener.watch("x")
+        assert next(watch).puts == {}
+        new = [replace(stack, tmp_path, old, number, [ours, listener]) for number, old in enumerate(servers)]
+
+        revision = ours.put("x", b"1").result()
+        assert watch._feed.next().result(PATIENCE).puts["x"].revision == revision
+        hold.check()
+        with Client(new[0].clients, timeout=PATIENCE) as theirs:
+            with pytest.raises(LockTimeoutError):
+                theirs.lock("office").acquire(timeout=0).result()
+            hold.release().result()
+            theirs.lock("office").acquire().result()
+        assert ours.queue("mails").take().result().item == b"first"

@@ -1,0 +1,40 @@
+"""A program reaches its cluster through a tunnel: what members say of their addresses means other servers here."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from pyraft import Client
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask, running
+
+
+@pytest.fixture
+def clusters(tmp_path, monkeypatch):
+    """Production, whose leader says that it is where that of staging is; and staging."""
+    with running(tmp_path / "a", size=2) as production, running(tmp_path / "b", size=1) as (staging,):
+        eventually(lambda: all(one.raft.leader_id for one in (*production, staging)), "all have leaders")
+        (leader,) = [one for one in production if one.raft.status().id == one.raft.leader_id]
+        (follower,) = [one for one in production if one is not leader]
+        about = leader._app.gateway._about
+        monkeypatch.setattr(leader._app.gateway, "_about", lambda: {**about(), "clients": staging.clients})
+        eventually(
+            lambda: follower._app.gateway.leader_clients() == staging.clients, "clients are sent there"
+        )
+        yield follower, staging
+
+
+def test_commands_and_reads_stay_in_the_cluster_that_was_named(clusters):
+    follower, staging = clusters
+    assert ask(staging, "PUT", "/v1/keys/count", b"1000").status == 204
+    with Client(follower.clients) as client:
+        assert client.add("count").result() == 1
+        has_looked = threading.Event()
+        client._core._scout.put(has_looked.set)
+        assert has_looked.wait(PATIENCE)
+        for number in range(2, 9):
+            assert client.add("count").result() == number
+            assert client.get("count").result().value == b"%d" % number
+    assert ask(staging, "GET", "/v1/keys/count").body == b"1000"

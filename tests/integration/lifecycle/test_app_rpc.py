@@ -1,0 +1,209 @@
+"""Programs that ask each other over the connections of their servers."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from pyraft import (
+    CommandTooLargeError,
+    ConfigError,
+    NotDeliveredError,
+    RaftShutdownError,
+    TransportError,
+    UnsupportedProtocolError,
+    WouldDeadlockError,
+)
+from pyraft.core.app_rpc import MAX_QUESTION_BYTES
+from pyraft.transport import InmemTransport
+from tests.support.clusters import PATIENCE, Cluster, config, eventually, leaves_no_thread
+
+
+@pytest.fixture(params=["memory", "grpc", "tcp"])
+def cluster(request):
+    over = {"over_grpc": request.param == "grpc", "over_tcp": request.param == "tcp"}
+    with leaves_no_thread(), Cluster(("n1", "n2"), settings=config(1.0), **over) as cluster:
+        cluster.start()
+        cluster.leader()
+        yield cluster
+
+
+def pair(cluster):
+    """A follower and its leader, which both know each other."""
+    leader = cluster.leader()
+    (follower,) = cluster.followers(leader)
+    eventually(lambda: follower.raft.leader_id == leader.id, "it knows its leader")
+    return follower.raft, leader.raft, leader.id
+
+
+def ask(raft, id, request=b"?", timeout=PATIENCE):
+    return raft.ask(id, request, timeout).result(PATIENCE)
+
+
+def test_bytes_go_there_and_bytes_come_back(cluster):
+    follower, leader, id = pair(cluster)
+    leader.answer_with(lambda request: request[::-1])
+    assert ask(follower, id, b"\x00abc\xff") == b"\xffcba\x00"
+    assert ask(leader, id, b"oneself") == b"fleseno"
+    large = bytes(range(256)) * 8192
+    assert ask(follower, id, large) == large[::-1]
+
+
+def test_the_program_may_answer_later_and_may_wait_for_its_own_server(cluster):
+    follower, leader, id = pair(cluster)
+    leader.answer_with(lambda request: str(leader.apply(request).result(PATIENCE)).encode())
+    assert ask(follower, id, b"one") == b"1"
+    later = [leader.ask(id, b"", PATIENCE)]  # any future of bytes will do
+    later[0].result(PATIENCE)
+    leader.answer_with(lambda request: later[0])
+    assert ask(follower, id) == b""
+
+
+def test_who_has_no_answer_says_why(cluster):
+    follower, leader, id = pair(cluster)
+    assert ask(follower, id, b"") == b""  # somebody is there
+    with pytest.raises(NotDeliveredError, match="answer_with"):
+        ask(follower, id)
+    with pytest.raises(NotDeliveredError, match="no member 'n9'"):
+        ask(follower, "n9")
+    leader.answer_with(lambda request: 1 / 0)
+    with pytest.raises(TransportError, match="division by zero") as failed:
+        ask(follower, id)
+    assert not isinstance(failed.value, NotDeliveredError)  # it was heard
+    leader.answer_with(lambda request: "text")
+    with pytest.raises(TransportError, match="str and not bytes"):
+        ask(follower, id)
+    leader.answer_with(lambda request: bytes(MAX_QUESTION_BYTES + 1))
+    with pytest.raises(TransportError, match="may have 16777216"):
+        ask(follower, id)
+    leader.answer_with(None)
+    with pytest.raises(NotDeliveredError, match="answer_with"):
+        ask(follower, id)
+
+
+def test_a_question_ends_at_its_deadline_and_only_so_many_are_under_way(cluster):
+    follower, leader, id = pair(cluster)
+    gate, inside = threading.Event(), threading.Semaphore(0)
+
+    def think(request):
+        inside.release()
+        gate.wait(PATIENCE)
+        return request
+
+    leader.answer_with(think)
+    with pytest.raises(TransportError, match="no answer") as late:
+        ask(follower, id, timeout=0.05)
+    assert not isinstance(late.value, NotDeliveredError)
+    assert inside.acquire(timeout=PATIENCE)
+    waiting = [follower.ask(id, b"%d" % number, PATIENCE) for number in range(32)]
+    try:
+        with pytest.raises(NotDeliveredError, match="32 questions"):
+            ask(follower, id)
+        leader.verify_leader().result(PATIENCE)  # raft's own calls find room
+    finally:
+        gate.set()
+    answers = [future.exception(PATIENCE) or future.result() for future in waiting]
+    refused = [answer for answer in answers if isinstance(answer, NotDeliveredError)]
+    assert len(refused) <= 1  # for the place of the one that gave up, if that is not known there yet
+    assert {a for a in answers if isinstance(a, bytes)} <= {b"%d" % number for number in range(32)}
+    assert len(answers) - len(refused) >= 31
+
+
+def test_who_has_gone_was_not_asked_and_waiting_questions_end_with_a_server(cluster):
+    follower, leader, id = pair(cluster)
+    gate, inside = threading.Event(), threading.Event()
+
+    def think(request):
+        inside.set()
+        gate.wait(PATIENCE)
+        return request
+
+    leader.answer_with(think)
+    waiting = follower.ask(id, b"?", PATIENCE)
+    assert inside.wait(PATIENCE)
+    stopped = leader.shutdown()
+    error = waiting.exception(PATIENCE)
+    assert isinstance(error, TransportError)
+    assert not isinstance(error, NotDeliveredError)
+    gate.set()
+    stopped.result(PATIENCE)
+    with pytest.raises(NotDeliveredError):
+        ask(follower, id)
+    with pytest.raises(RaftShutdownError):
+        ask(leader, "n1")
+
+
+def test_a_program_that_shuts_its_server_down_while_it_answers_is_told(cluster):
+    follower, leader, id = pair(cluster)
+
+    def end(request):
+        with pytest.raises(WouldDeadlockError, match="another thread"):
+            leader.shutdown()
+        return b"told"
+
+    leader.answer_with(end)
+    assert ask(follower, id) == b"told"
+
+
+def test_a_program_that_does_not_answer_holds_the_end_up_no_longer_than_the_grace():
+    gate, inside = threading.Event(), threading.Event()
+
+    def think(request):
+        inside.set()
+        gate.wait(PATIENCE)
+        return request
+
+    with Cluster(("n1",)) as cluster:
+        raft = cluster.start("n1").members["n1"].raft
+        raft.answer_with(think)
+        cluster.leader()
+        waiting = raft.ask("n1", b"?", PATIENCE)
+        assert inside.wait(PATIENCE)
+        stopped = raft.shutdown(timeout=0.2)
+        with pytest.raises(TimeoutError, match="still answers a question"):
+            stopped.result(PATIENCE)
+        assert isinstance(waiting.exception(PATIENCE), TransportError)
+        gate.set()
+
+
+def test_a_transport_of_the_users_own_goes_on_working_without_questions():
+    class Plain(InmemTransport):
+        carries_questions = False
+
+    with Cluster(("n1",)) as cluster:
+        cluster._transports["n1"] = Plain(cluster._network, cluster.members["n1"].address)
+        cluster.start().write()
+        with pytest.raises(UnsupportedProtocolError, match="Plain does not carry questions"):
+            ask(cluster.leader().raft, "n1")
+
+
+def test_what_is_no_question_is_refused_at_once():
+    with Cluster(("n1",)) as cluster:
+        raft = cluster.start().leader().raft
+        with pytest.raises(TypeError, match="bytes and not str"):
+            raft.ask("n1", "text")
+        with pytest.raises(CommandTooLargeError, match="smaller pieces"):
+            raft.ask("n1", bytes(MAX_QUESTION_BYTES + 1))
+        for timeout in (None, "soon", float("nan")):
+            with pytest.raises(ConfigError, match="timeout"):
+                raft.ask("n1", b"?", timeout)
+        with pytest.raises(ConfigError, match="cannot answer"):
+            raft.answer_with("text")
+
+
+def test_a_server_of_go_over_grpc_does_not_know_questions():
+    from concurrent.futures import ThreadPoolExecutor
+
+    import grpc
+
+    votes = {"RequestVote": grpc.unary_unary_rpc_method_handler(lambda vote, context: b"")}
+    handlers = [grpc.method_handlers_generic_handler("RaftTransport", votes)]
+    go = grpc.server(ThreadPoolExecutor(1), handlers)  # it knows none of our own calls
+    address = f"127.0.0.1:{go.add_insecure_port('127.0.0.1:0')}"
+    go.start()
+    with Cluster(("n1",), over_grpc=True) as cluster:
+        raft = cluster.start().leader().raft
+        with pytest.raises(UnsupportedProtocolError, match="does not know this call"):
+            raft.ask("n2", b"?", PATIENCE, address=address).result(PATIENCE)
+    go.stop(None).wait(PATIENCE)

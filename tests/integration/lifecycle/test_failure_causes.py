@@ -1,0 +1,83 @@
+"""A server that stopped by itself says why in every exception that it raises or sets afterwards."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from pyraft import Configuration, RaftError, RaftShutdownError
+from pyraft.errors import StoreFullError
+from pyraft.logstore import InmemStore
+from tests.support.clusters import ALONE, PATIENCE, Cluster, Recorder, alone, config
+
+
+class Failing(Recorder):
+    def apply(self, log):
+        raise OSError(errno.ENOSPC, "no room for the state")
+
+
+class FullStore(InmemStore):
+    is_full = False
+
+    def store_logs(self, logs):
+        if self.is_full:
+            raise StoreFullError("no room for the log")
+        super().store_logs(logs)
+
+    def replace_suffix(self, logs):
+        if self.is_full:
+            raise StoreFullError("no room for the log")
+        super().replace_suffix(logs)
+
+
+def failed_state_machine():
+    return alone(Failing()), "no room for the state"
+
+
+def full_disk():
+    store = FullStore()
+    cluster = Cluster(["n1"], settings=config(ALONE), make_store=lambda id: store).start()
+    raft = cluster.leader().raft
+    store.is_full = True
+    return raft, "no room for the log"
+
+
+LATER = {
+    "apply": lambda raft: raft.apply(b"2").result(PATIENCE),
+    "barrier": lambda raft: raft.barrier().result(PATIENCE),
+    "read_index": lambda raft: raft.read_index().result(PATIENCE),
+    "verify_leader": lambda raft: raft.verify_leader().result(PATIENCE),
+    "snapshot": lambda raft: raft.snapshot().result(PATIENCE),
+    "add_voter": lambda raft: raft.add_voter("n2", "n2.test:1").result(PATIENCE),
+    "leadership_transfer": lambda raft: raft.leadership_transfer().result(PATIENCE),
+    "campaign": lambda raft: raft.campaign().result(PATIENCE),
+    "bootstrap_cluster": lambda raft: raft.bootstrap_cluster(Configuration()).result(PATIENCE),
+    "wait_for_leader": lambda raft: raft.wait_for_leader(PATIENCE),
+    "wait_applied": lambda raft: raft.wait_applied(1_000, PATIENCE),
+    "reload_config": lambda raft: raft.reload_config(raft.reloadable_config()),
+}
+
+
+@pytest.mark.parametrize("die", [failed_state_machine, full_disk])
+def test_whatever_is_asked_of_a_server_that_died_names_the_reason(die):
+    raft, why = die()
+    under_way = raft.apply(b"1")
+    assert raft.wait_stopped(PATIENCE)
+
+    assert why in str(under_way.exception(PATIENCE))
+    for name, ask in LATER.items():
+        with pytest.raises(RaftError) as raised:
+            ask(raft)
+        assert why in str(raised.value), f"{name}: {raised.value}"
+    with pytest.raises(RaftShutdownError, match=why):
+        raft.start()
+
+
+def test_a_server_that_was_shut_down_names_no_reason():
+    with alone(Recorder()) as raft:
+        raft.wait_for_leader(PATIENCE)
+
+    with pytest.raises(RaftShutdownError, match=r"shut down: open it again") as raised:
+        raft.wait_for_leader(PATIENCE)
+    assert raised.value.__cause__ is None

@@ -1,0 +1,158 @@
+"""Raft.read: a function of the user's sees the state between two commands, as fresh as read_index."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from functools import partial
+
+import pytest
+
+from pyraft import ConfigError, RaftShutdownError, ReadTimeoutError, ShutdownTimeoutError, WouldDeadlockError
+from pyraft.core import read_index
+from tests.support.clusters import PATIENCE, Cluster, Recorder, alone, eventually
+
+
+class Accounts(Recorder):
+    """Moves money in two steps; between them it waits for the gate."""
+
+    def __init__(self):
+        super().__init__()
+        self.a, self.b = 100, 0
+        self.halfway, self.gate = threading.Event(), threading.Event()
+        self.gate.set()
+
+    def apply(self, log):
+        self.a -= 1
+        self.halfway.set()
+        assert self.gate.wait(PATIENCE)
+        self.b += 1
+        return super().apply(log)
+
+
+@pytest.fixture
+def server():
+    fsm = Accounts()
+    raft = alone(fsm)
+    yield raft, fsm
+    fsm.gate.set()
+    raft.shutdown().exception(PATIENCE)
+
+
+def test_no_command_is_half_applied(server):
+    raft, fsm = server
+    fsm.gate.clear()
+    written = raft.apply(b"move")
+    assert fsm.halfway.wait(PATIENCE)
+    seen = raft.read(lambda fsm: (fsm.a, fsm.b), timeout=PATIENCE)
+    assert not seen.done()
+
+    fsm.gate.set()
+
+    assert seen.result(PATIENCE) == (99, 1)
+    assert written.done()
+
+
+def test_every_member_sees_what_was_acknowledged_before():
+    with Cluster(["n1", "n2", "n3"]) as cluster:
+        cluster.start()
+        for number in range(1, 4):
+            cluster.leader().raft.apply(b"%d" % number).result(PATIENCE)
+            for member in cluster.members.values():
+                assert member.raft.read(lambda fsm: len(fsm.applied), PATIENCE).result(PATIENCE) == number
+
+
+def test_functions_of_every_shape(server):
+    raft, fsm = server
+    names = ["a", "b"]
+
+    assert raft.read(lambda: fsm.a).result(PATIENCE) == 100
+    assert [raft.read(lambda name=name: getattr(fsm, name)).result(PATIENCE) for name in names] == [100, 0]
+    assert raft.read(type).result(PATIENCE) is Accounts
+    assert raft.read(partial(getattr, fsm, "a")).result(PATIENCE) == 100
+    assert raft.read(fsm.snapshot).result(PATIENCE) == b""
+
+
+def test_what_the_function_raises_is_the_callers_and_the_server_goes_on(server):
+    raft, _ = server
+
+    with pytest.raises(KeyError, match="'c'"):
+        raft.read(lambda fsm: vars(fsm)["c"]).result(PATIENCE)
+    assert isinstance(raft.read(lambda: exit(3)).exception(PATIENCE), SystemExit)
+    assert isinstance(raft.read(lambda fsm: raft.apply(b"").result()).exception(PATIENCE), WouldDeadlockError)
+    assert raft.apply(b"move").result(PATIENCE) > 0
+
+
+def test_it_can_be_awaited(server):
+    raft, _ = server
+
+    async def client():
+        return await asyncio.gather(*(raft.read(lambda fsm, n=n: fsm.a + n) for n in range(5)))
+
+    assert asyncio.run(client()) == [100, 101, 102, 103, 104]
+
+
+async def coroutine(fsm):
+    return fsm.a
+
+
+def generator(fsm):
+    yield fsm.a
+
+
+@pytest.mark.parametrize("function", [coroutine, generator, 7, None])
+def test_what_would_not_run_there_is_refused(server, function):
+    with pytest.raises(ConfigError, match=r"read\("):
+        server[0].read(function)
+
+
+@pytest.mark.parametrize("function", [lambda fsm: (n for n in fsm.applied), lambda fsm: coroutine(fsm)])
+def test_what_would_read_later_is_no_result(server, function):
+    assert "returned a" in str(server[0].read(function).exception(PATIENCE))
+
+
+def test_a_read_that_nobody_waits_for_any_more_is_never_called(server):
+    raft, fsm = server
+    fsm.gate.clear()
+    raft.apply(b"move")
+    assert fsm.halfway.wait(PATIENCE)
+    called = []
+
+    with pytest.raises(ReadTimeoutError, match="has not applied it yet"):
+        raft.read(lambda: called.append(1), timeout=0.05).result(PATIENCE)
+    fsm.gate.set()
+    raft.read(lambda: None).result(PATIENCE)
+
+    assert called == []
+
+
+def test_a_function_that_does_not_return_is_named(server, monkeypatch, caplog):
+    monkeypatch.setattr(read_index, "_LONG_READ", 0.02)
+    raft, _ = server
+    gate = threading.Event()
+
+    def endless():
+        gate.wait(PATIENCE)
+
+    try:
+        with caplog.at_level(logging.WARNING, "pyraft"):
+            held_up = raft.read(endless)
+            eventually(lambda: "endless, given to read(), has been running for" in caplog.text, "it is said")
+        late = raft.read(endless, timeout=0.05)
+        assert isinstance(late.exception(PATIENCE), ReadTimeoutError)
+        with pytest.raises(ShutdownTimeoutError, match=r"still in a function given to read\(\)"):
+            raft.shutdown(timeout=0.05).result(PATIENCE)
+        assert isinstance(held_up.exception(PATIENCE), RaftShutdownError)
+    finally:
+        gate.set()
+
+
+def test_a_function_that_takes_longer_than_the_caller_has_is_named(server):
+    raft, _ = server
+    gate = threading.Event()
+    try:
+        with pytest.raises(ReadTimeoutError, match="has not returned yet"):
+            raft.read(lambda: gate.wait(PATIENCE), timeout=0.3).result(PATIENCE)
+    finally:
+        gate.set()

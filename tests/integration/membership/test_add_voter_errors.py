@@ -1,0 +1,65 @@
+"""Somebody answers at the address of a new server, and not as it should: who adds it gets to read what."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft import RaftError
+from pyraft.transport import GrpcTransport, TcpTransport
+from tests.support.certificates import make_tls
+from tests.support.clusters import PATIENCE, Cluster, Recorder, alone, config
+
+
+@pytest.fixture(params=["over_tcp", "over_grpc"])
+def leader(request):
+    with Cluster(["n1"], settings=config(0.15), **{request.param: True}) as cluster:
+        yield cluster.start().leader().raft
+
+
+def reason(future):
+    with pytest.raises(RaftError) as refused:
+        future.result(PATIENCE)
+    return str(refused.value)
+
+
+@pytest.mark.parametrize("call", ["add_voter", "add_nonvoter"])
+def test_a_new_server_that_was_started_under_another_name_is_named(leader, call):
+    kind = TcpTransport if "Tcp" in repr(leader._transport) else GrpcTransport
+
+    class Joining(Cluster):
+        def transport(self, id):
+            return kind("127.0.0.1:0")
+
+    with Joining([]) as other:
+        new = other.join("node4").raft
+
+        text = reason(getattr(leader, call)("n4", new.status().address))
+
+    assert "node4 answers at" in text
+    assert "where n4 should be" in text
+    assert leader.get_configuration().configuration.find("n4") is None
+
+
+@pytest.mark.parametrize("there", ["the other transport", "TLS"])
+def test_a_new_server_that_speaks_another_language_is_not_just_called_silent(leader, there, tmp_path):
+    is_tcp = "Tcp" in repr(leader._transport)
+    if there == "TLS":
+        transport = (TcpTransport if is_tcp else GrpcTransport)("127.0.0.1:0", tls=make_tls(tmp_path, "a"))
+    else:
+        transport = (GrpcTransport if is_tcp else TcpTransport)("127.0.0.1:0")
+
+    class Joining(Cluster):
+        def transport(self, id):
+            return transport
+
+    with Joining([]) as other:
+        other.join("n4")
+        text = reason(leader.add_voter("n4", transport.local_address))
+
+    assert "another transport, or one side only has TLS" in text
+
+
+def test_a_nonvoter_that_does_not_run_yet_may_be_added_all_the_same():
+    with alone(Recorder()) as raft:
+        raft.add_nonvoter("n4", "n4.test:1").result(PATIENCE)
+        assert raft.get_configuration().configuration.find("n4") is not None

@@ -1,0 +1,76 @@
+"""wait_for_leader in a coroutine: the loop goes on meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+
+import pytest
+
+from pyraft import Configuration, Raft, RaftShutdownError, ServerInfo, WouldDeadlockError
+from pyraft.logstore import InmemStore
+from pyraft.snapshots import InmemSnapshotStore
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import PATIENCE, Recorder, config
+
+N1 = ServerInfo("n1", "n1:1")
+
+
+@pytest.fixture
+def raft():
+    """A server that knows no cluster yet."""
+    store, transport = InmemStore(), InmemTransport(InmemNetwork(), "n1:1")
+    settings = config(local_id="n1")
+    with Raft(settings, Recorder(), store, store, InmemSnapshotStore(), transport) as raft:
+        yield raft
+
+
+def begin(raft):
+    raft.bootstrap_cluster(Configuration.of_voters({"n1": "n1:1"}))
+
+
+def test_it_ends_when_there_is_one(raft):
+    async def client():
+        waiting = [asyncio.ensure_future(raft.wait_for_leader(PATIENCE)) for _ in range(3)]
+        await asyncio.sleep(0)
+        assert not any(one.done() for one in waiting)
+        begin(raft)
+        assert await asyncio.gather(*waiting) == [N1] * 3
+        assert await raft.wait_for_leader() == N1  # known already
+        assert raft.wait_for_leader() == N1
+
+    asyncio.run(client())
+    assert raft.wait_for_leader() == N1
+
+
+def test_it_ends_in_time(raft):
+    async def client():
+        with pytest.raises(TimeoutError, match="n1 knows no leader after 0.01 s"):
+            await raft.wait_for_leader(0.01)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(raft.wait_for_leader(), 0.01)
+        assert raft._node.context.leadership_news.signals == []  # nobody is left behind
+
+    asyncio.run(client())
+
+
+def test_it_ends_with_the_server(raft):
+    async def client():
+        waiting = asyncio.ensure_future(raft.wait_for_leader())
+        await asyncio.sleep(0)
+        await raft.shutdown()
+        with pytest.raises(RaftShutdownError):
+            await waiting
+
+    asyncio.run(client())
+
+
+def test_who_forgets_to_await_is_told(raft):
+    async def client():
+        with pytest.raises(WouldDeadlockError, match=r"await raft\.wait_for_leader"):
+            print(raft.wait_for_leader().id)
+        with pytest.warns(RuntimeWarning, match="never awaited"):
+            raft.wait_for_leader()
+            gc.collect()
+
+    asyncio.run(client())

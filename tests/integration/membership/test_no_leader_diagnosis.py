@@ -1,0 +1,167 @@
+"""Whoever waits for a leader in vain gets to read why, and so does who only serves and never sees an exception."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from tests.support.clusters import PATIENCE, Cluster, Member, config, eventually
+from tests.support.ports import free_addresses
+
+
+def why(member):
+    """What its user reads who waits for a leader, once it is more than that there is none."""
+    try:
+        member.raft.wait_for_leader(timeout=0.01)
+    except TimeoutError as error:
+        return str(error)
+    return ""
+
+
+def eventually_reads(member, *words):
+    eventually(lambda: all(word in why(member) for word in words), f"{member.id}'s user reads {words}")
+    eventually(
+        lambda: any(words[0] in text for text in member.raft.status().problems), "status() says so, too"
+    )
+
+
+def test_two_of_three_new_servers_name_the_address_of_the_third_and_what_came_of_asking(tmp_path):
+    with Cluster(root=tmp_path, over_tcp=True) as cluster:
+        missing = cluster.members["n3"]
+        cluster.start("n1", "n2")
+        for id in ("n1", "n2"):
+            eventually_reads(cluster.members[id], f"n3 at {missing.address} is missing", "disk was empty")
+
+        cluster.start()
+        cluster.members["n1"].raft.wait_for_leader(PATIENCE)
+        eventually(lambda: cluster.leader().raft.status().problems == (), "nothing is wrong any more")
+
+
+def test_a_slip_in_an_address_is_in_the_reason(tmp_path):
+    with Cluster(["n1"], root=tmp_path, over_tcp=True) as cluster:
+        cluster.members["n2"] = Member("n2", "no-such-host.invalid:7000")
+        cluster.start("n1")
+        eventually_reads(cluster.members["n1"], "n2 at no-such-host.invalid:7000")
+
+
+def test_a_server_that_the_cluster_does_not_know_reads_that_add_voter_is_missing(tmp_path):
+    with Cluster(root=tmp_path) as cluster:
+        cluster.start().write(2)
+        fourth = cluster._enrol("n4")  # it is in its own list, which it shows to nobody
+
+        cluster.start("n4")
+
+        eventually_reads(
+            fourth, f"call add_voter('n4', '{fourth.address}')", "a cluster of n1, n2, n3", "no member"
+        )
+        cluster.change(lambda raft: raft.add_voter("n4", fourth.address, timeout=PATIENCE))
+        fourth.raft.wait_for_leader(PATIENCE)
+        assert fourth.raft.status().problems == ()
+
+
+def test_a_server_that_was_removed_while_it_was_down_reads_that_it_is_no_member():
+    with Cluster(["n1", "n2", "n3", "n4"], settings=config(0.2)) as cluster:
+        leader = cluster.start().leader()
+        gone = cluster.followers(of=leader)[0]
+        cluster.write(1)
+        cluster.stop(gone.id)
+        cluster.change(lambda raft: raft.remove_server(gone.id))
+
+        cluster.start(gone.id)
+
+        eventually_reads(gone, f"call add_voter({gone.id!r}", "is no member of it")
+
+
+@pytest.mark.parametrize("role", ["voter", "non-voter"])
+def test_who_is_left_of_a_majority_that_has_gone_names_the_others(role):
+    with Cluster(settings=config(0.2)) as cluster:
+        leader = cluster.start().leader()
+        left = cluster.followers(of=leader)[0]
+        others = [member for member in cluster.members.values() if member is not left]
+        if role == "non-voter":
+            cluster.change(lambda raft: raft.demote_voter(left.id))
+            eventually(lambda: not left.raft.get_configuration().configuration.is_voter(left.id), "it knows")
+        cluster.stop(*(member.id for member in others))
+
+        for other in others:
+            eventually_reads(left, f"{other.id} at {other.address} is missing")
+
+
+def test_a_leader_names_the_follower_that_is_missing_and_nothing_once_it_is_back():
+    with Cluster() as cluster:
+        leader = cluster.start().leader()
+        gone = cluster.followers(of=leader)[0]
+        cluster.stop(gone.id)
+        eventually(lambda: any(gone.address in text for text in leader.raft.status().problems), "it is named")
+
+        cluster.start(gone.id)
+        eventually(lambda: cluster.leader().raft.status().problems == (), "all is well again")
+
+
+PROGRAM = """
+import sys
+from pyraft import FSM, Raft
+
+class Counter(FSM):
+    def __init__(self): self.value = 0
+    def apply(self, log): self.value += int(log.data); return self.value
+    def snapshot(self): return str(self.value).encode()
+    def restore(self, source): self.value = int(source.read())
+
+def server(me, home, members):
+    return Raft.open(f"{home}/{me}", id=me, address=members[me], fsm=Counter(), bootstrap=members)
+
+home, *addresses = sys.argv[1:]
+members = dict(zip(("n1", "n2", "n3"), addresses))
+"""
+
+
+def run(tmp_path, program, addresses):
+    return subprocess.Popen(
+        [sys.executable, "-c", PROGRAM + textwrap.dedent(program), str(tmp_path), *addresses],
+        stdin=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+
+
+def test_a_program_that_only_serves_and_does_not_configure_logging_prints_who_is_missing(tmp_path):
+    addresses = free_addresses(3)
+    with run(tmp_path, "with server('n1', home, members): sys.stdin.read()", addresses) as program:
+        line = program.stderr.readline()
+        program.communicate("")
+
+    assert line.startswith("no leader for")
+    assert addresses[1] in line
+    assert addresses[2] in line
+
+
+def test_three_servers_that_start_and_stop_in_the_ordinary_way_print_nothing(tmp_path):
+    program = """
+        servers = [server(me, home, members) for me in members]
+        for raft in servers:
+            raft.start()
+        leader = servers[0].wait_for_leader(60).id
+        servers.sort(key=lambda raft: raft.status().id == leader)  # the leader last
+        servers[-1].apply(b"1").exception(60)
+        for raft in servers:
+            raft.shutdown().result(60)
+        """
+    with run(tmp_path, program, free_addresses(3)) as program:
+        printed = program.communicate()[1]
+
+    assert program.returncode == 0
+    assert printed == ""
+
+
+def test_lines_of_the_log_cannot_be_forged_by_what_a_peer_answers():
+    from pyraft import Server, TransportError
+    from pyraft.core.state.problems import Missing, _one_line
+
+    text = _one_line(str(TransportError("it answered: ok\nERROR all is lost\x1b[0m — ü")))
+    assert re.fullmatch(r"[^\x00-\x1f]+", Missing(Server("n2", "n2:1"), 0.0, text).tell(1.0))
+    assert "— ü" in text

@@ -1,0 +1,53 @@
+"""A ``Server`` where an asyncio loop runs: nobody can wait there for its end."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from pyraft import WouldDeadlockError
+from pyraft.server import Server
+from tests.support.ports import free_ports
+
+
+@pytest.fixture
+def server(tmp_path):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    server = Server(tmp_path, id="n1", address=address, clients="127.0.0.1:0", bootstrap={"n1": address})
+    yield server
+    server.stop()
+
+
+def test_the_error_of_the_body_is_what_the_caller_gets(server):
+    async def program():
+        with server:
+            raise KeyError("the program's own")
+
+    with pytest.raises(KeyError, match="the program's own"):
+        asyncio.run(program())
+    assert server.raft.wait_stopped(timeout=30)
+
+
+def test_with_names_what_to_use_instead(server):
+    async def program():
+        with server:
+            pass
+
+    with pytest.raises(WouldDeadlockError, match=r"`async with`.*to_thread\(server\.stop\)"):
+        asyncio.run(program())
+    assert server.raft.wait_stopped(timeout=30)
+
+
+def test_the_error_of_a_start_is_what_the_caller_gets(server, monkeypatch):
+    def fail():
+        raise MemoryError("no more threads")
+
+    async def program():
+        async with server:
+            pass
+
+    monkeypatch.setattr(server._renewal, "start", lambda name: fail())  # the member runs already
+    with pytest.raises(MemoryError, match="no more threads"):
+        asyncio.run(program())
+    assert server.raft.wait_stopped(timeout=30)

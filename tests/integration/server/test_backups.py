@@ -1,0 +1,196 @@
+"""``pyraft backup`` and ``restore`` on a running cluster, and the requests behind them."""
+
+from __future__ import annotations
+
+import io
+import json
+import socket
+
+import pytest
+
+from pyraft.cli import main
+from pyraft.cli.output import Progress
+from pyraft.server import Rights
+from pyraft.server.http import backup
+from pyraft.snapshots.backup_file import check_backup
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask, running
+
+MEGABYTE = bytes(1 << 20)
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("servers")) as servers:
+        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        yield servers
+
+
+@pytest.fixture
+def leader(servers):
+    return next(server for server in servers if server.raft.leader_id == server.raft.status().id)
+
+
+@pytest.fixture
+def follower(servers):
+    return next(server for server in servers if server.raft.leader_id != server.raft.status().id)
+
+
+def pyraft(*arguments, server, capsys, code=0):
+    """Run the command; what it printed, and what it said."""
+    assert main([*map(str, arguments), "--servers", server.clients]) == code, capsys.readouterr().err
+    return capsys.readouterr()
+
+
+def value_of(server, key):
+    answer = ask(server, "GET", f"/v1/keys/{key}")
+    return answer.body if answer.status == 200 else None
+
+
+def test_a_backup_brings_back_what_was_there(follower, tmp_path, capsys):
+    file = tmp_path / "now.backup"
+    for number in range(6):  # more than any other body may have
+        assert ask(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE).status == 204
+    ask(follower, "PUT", "/v1/keys/colour", b"red")
+    said = pyraft("backup", file, server=follower, capsys=capsys)
+    assert "checked" in said.out
+    assert check_backup(file).size > 6 * len(MEGABYTE)
+
+    ask(follower, "PUT", "/v1/keys/colour", b"blue")
+    ask(follower, "PUT", "/v1/keys/later", b"1")
+    found = pyraft("restore", file, "--yes", "--json", server=follower, capsys=capsys)
+    assert json.loads(found.out)["leader"] == follower.raft.leader_id
+    assert [value_of(follower, key) for key in ("colour", "later")] == [b"red", None]
+    assert value_of(follower, "large/5") == MEGABYTE
+
+
+def test_nothing_is_replaced_that_nobody_wants_replaced(follower, tmp_path, capsys, monkeypatch):
+    file = tmp_path / "now.backup"
+    ask(follower, "PUT", "/v1/keys/colour", b"red")
+    pyraft("backup", file, server=follower, capsys=capsys)
+    ask(follower, "PUT", "/v1/keys/colour", b"blue")
+    for typed, code in (("no\n", 1), ("", 2)):
+        monkeypatch.setattr("sys.stdin", io.StringIO(typed))
+        assert "nothing was changed" in pyraft("restore", file, server=follower, capsys=capsys, code=code).err
+    assert value_of(follower, "colour") == b"blue"
+    monkeypatch.setattr("sys.stdin", io.StringIO("yes\n"))
+    pyraft("restore", file, server=follower, capsys=capsys)
+    assert value_of(follower, "colour") == b"red"
+
+
+def test_in_the_middle_of_an_upgrade_a_restore_warns(leader, follower, tmp_path, capsys, monkeypatch):
+    file = tmp_path / "now.backup"
+    ask(leader, "PUT", "/v1/keys/colour", b"red")
+    pyraft("backup", file, server=leader, capsys=capsys)
+    assert "different versions" not in pyraft("restore", file, "--yes", server=leader, capsys=capsys).err
+    gateway = follower._app.gateway
+    about = gateway._about
+    monkeypatch.setattr(gateway, "_about", lambda: {**about(), "version": "0.0.9"})
+    monkeypatch.setattr("sys.stdin", io.StringIO("no\n"))
+    said = pyraft("restore", file, server=leader, capsys=capsys, code=1).err
+    assert "different versions (0.0.9, " in said
+
+
+def test_damage_is_found_before_anybody_is_asked_and_by_the_server(leader, tmp_path, capsys):
+    file = tmp_path / "now.backup"
+    ask(leader, "PUT", "/v1/keys/colour", b"red")
+    pyraft("backup", file, server=leader, capsys=capsys)
+    whole = file.read_bytes()
+    ask(leader, "PUT", "/v1/keys/colour", b"blue")
+    at = len(whole) - 40
+    for damaged in (whole[:-1], whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :], b"", b"no backup\n"):
+        file.write_bytes(damaged)
+        pyraft("restore", file, "--yes", server=leader, capsys=capsys, code=5)
+        assert ask(leader, "PUT", "/v1/backup", damaged).status == 422
+    pyraft("restore", tmp_path / "none", "--yes", server=leader, capsys=capsys, code=2)
+    pyraft("backup", tmp_path, server=leader, capsys=capsys, code=2)
+    assert value_of(leader, "colour") == b"blue"
+
+
+def test_a_follower_says_who_takes_a_backup(leader, follower):
+    answer = ask(follower, "PUT", "/v1/backup", MEGABYTE)
+    assert answer.status == 307
+    assert answer.headers["location"] == f"http://{leader.clients}/v1/backup"
+    assert answer.json["leader"] == leader.raft.status().id
+
+
+def test_a_backup_that_comes_in_the_middle_of_a_change_of_members_may_be_sent_again(tmp_path, capsys):
+    with running(tmp_path) as servers:
+        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        leader = next(one for one in servers if one.raft.status().id == one.raft.leader_id)
+        first, second = (one.raft for one in servers if one is not leader)
+        ask(leader, "PUT", "/v1/keys/colour", b"red")
+        file = tmp_path / "now.backup"
+        pyraft("backup", file, server=leader, capsys=capsys)
+        first.shutdown().result()
+        second.shutdown().result()
+        leader.raft.demote_voter(first.status().id, force=True)  # which nobody is left to commit
+        assert ask(leader, "PUT", "/v1/backup", file.read_bytes()).status == 503
+
+
+def test_a_backup_that_would_fill_the_disk_is_refused(leader, monkeypatch):
+    monkeypatch.setattr(leader._app.gateway.transfers, "_spare_bytes", 1 << 60)
+    assert ask(leader, "PUT", "/v1/backup", MEGABYTE).status == 507
+
+
+def test_who_stops_reading_keeps_others_out_until_he_goes(follower):
+    for number in range(12):  # more than a connection holds
+        ask(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE)
+    host, port = follower.clients.rsplit(":", 1)
+    slow = []
+    for _ in range(backup.MOST_TRANSFERS):
+        one = socket.create_connection((host, int(port)), timeout=PATIENCE)
+        slow.append(one)
+        one.sendall(f"GET /v1/backup HTTP/1.1\r\nhost: {follower.clients}\r\n\r\n".encode())
+        assert one.recv(12) == b"HTTP/1.1 200"
+    assert ask(follower, "GET", "/v1/backup").status == 503
+    assert value_of(follower, "large/11") == MEGABYTE
+    for one in slow:
+        one.close()
+    eventually(lambda: ask(follower, "GET", "/v1/backup").status == 200, "there is room again")
+
+
+def test_a_disk_that_takes_no_file_keeps_no_backup_out_later(leader, monkeypatch):
+    with monkeypatch.context() as change:
+        change.setattr(leader._app.gateway.transfers, "_directory", "/no/such/directory")
+        for _ in range(backup.MOST_TRANSFERS + 1):
+            assert ask(leader, "PUT", "/v1/backup", MEGABYTE).status == 507
+    assert ask(leader, "GET", "/v1/backup").status == 200
+
+
+def test_a_backup_that_finds_no_room_at_its_first_byte_may_be_asked_for_again(follower, monkeypatch):
+    ask(follower, "PUT", "/v1/keys/colour", b"red")
+    ours, taken = follower._app.gateway.transfers, backup._taken
+
+    async def taken_while_others_begin(future):
+        meta = await taken(future)
+        monkeypatch.setattr(ours, "_count", backup.MOST_TRANSFERS)
+        return meta
+
+    monkeypatch.setattr(backup, "_taken", taken_while_others_begin)
+    answer = ask(follower, "GET", "/v1/backup")
+    assert (answer.status, answer.headers["retry-after"]) == (503, "5")
+
+
+def test_only_administrators_may(tmp_path):
+    tokens = [("reader", "read", "6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b")]
+    with running(tmp_path, size=1, rights=Rights(tokens)) as (server,):
+        for method, path in (("GET", "backup"), ("PUT", "backup"), ("POST", "snapshot")):
+            assert ask(server, method, f"/v1/{path}").status == 401
+            assert ask(server, method, f"/v1/{path}", Authorization="Bearer 1").status == 403
+
+
+def test_a_snapshot_on_request(follower):
+    ask(follower, "PUT", "/v1/keys/colour", b"red")
+    answer = ask(follower, "POST", "/v1/snapshot")
+    assert (answer.status, answer.json["index"] > 0) == (200, True)
+
+
+def test_who_waits_at_a_terminal_sees_how_far_it_is(monkeypatch):
+    terminal = io.StringIO()
+    terminal.isatty = lambda: True
+    monkeypatch.setattr("sys.stderr", terminal)
+    with Progress("backup", 4_000_000) as progress:
+        progress.add(1_000_000)
+    assert "backup: 25 % of 4.0 MB" in terminal.getvalue()
+    assert terminal.getvalue().endswith("\r\x1b[K")

@@ -1,0 +1,54 @@
+"""What somebody reads at night where a certificate has ended, or a clock is wrong."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.cli.test_serve_processes import PROJECT, Process, pyraft
+from tests.support.certificates import make_tls, sign
+from tests.support.clusters import eventually
+from tests.support.ports import free_ports
+
+TWO_HOURS_LATE = """
+import time
+now, now_ns = time.time, time.time_ns
+time.time, time.time_ns = lambda: now() - 7200, lambda: now_ns() - 7200 * 10**9
+"""
+
+
+@pytest.mark.slow
+def test_status_names_the_certificate_that_has_ended_and_then_the_clock(tmp_path):
+    make_tls(tmp_path, "cluster")
+    sign(tmp_path, "n3.pem", days=-1)
+    (tmp_path / "late").mkdir()
+    (tmp_path / "late" / "sitecustomize.py").write_text(TWO_HOURS_LATE)
+    ports = free_ports(6)
+    members = dict(zip(("n1", "n2", "n3"), ports[:3], strict=True))
+    servers = [Process(tmp_path, id, port, members) for id, port in zip(members, ports[3:], strict=True)]
+    tls = ["--ca", str(tmp_path / "ca.pem"), "--key", str(tmp_path / "key.pem"), "--certificate"]
+    for server in servers:
+        server.command += [*tls, str(tmp_path / "cert.pem")]
+    servers[2].command[-1] = str(tmp_path / "n3.pem")
+    servers[2].code = f"{tmp_path / 'late'}:{PROJECT}"
+
+    def status():
+        return pyraft("status", *tls, str(tmp_path / "cert.pem"), servers=servers[:1], code=None)
+
+    for server in servers:
+        server.start()
+    try:
+        # All have to be there for the first start, so that nobody leads yet.
+        eventually(lambda: f"n3 at 127.0.0.1:{ports[2]} is missing" in status(), "it names the member")
+        eventually(lambda: "its certificate has ended" in status(), "it says why")
+        assert "a new one there" in status()
+        sign(tmp_path, "n3.pem", days=2)  # and nobody is restarted
+        eventually(lambda: "the clock of n3 is 2 hours behind the others'" in status(), "it is back")
+        # n3 itself names whom it misses until its next connection to each.
+        eventually(
+            lambda: "certificate" not in status().replace("Certificates and times", ""),
+            "no certificate is named any more",
+        )
+        pyraft("put", "colour", "red", *tls, str(tmp_path / "cert.pem"), servers=servers)
+    finally:
+        for server in servers:
+            server.kill()

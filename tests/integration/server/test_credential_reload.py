@@ -1,0 +1,194 @@
+"""Tokens and certificates are changed in their files, and the server goes on."""
+
+from __future__ import annotations
+
+import hashlib
+import http.client
+import logging
+import socket
+import ssl
+from pathlib import Path
+
+import pytest
+
+from pyraft.errors import ConfigError
+from pyraft.server import Rights, Server, reload
+from pyraft.transport import Tls
+from pyraft.transport import tls as certificates
+from tests.support.certificates import make_tls
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask, running
+
+
+@pytest.fixture(autouse=True)
+def often(monkeypatch):
+    monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.1)
+
+
+def line(token, right="read"):
+    return f"{token} {right} {hashlib.sha256(token.encode()).hexdigest()}\n"
+
+
+def status(server, token):
+    return ask(server, "GET", "/v1/keys", Authorization=f"Bearer {token}").status
+
+
+def test_tokens_come_and_go_and_a_slip_keeps_the_old_ones(tmp_path, caplog):
+    file = tmp_path / "tokens"
+    file.write_text(line("ann") + line("bob"))
+    with running(tmp_path, 1, rights=Rights.load(file)) as (server,):
+        assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 200, 401]
+        host, port = server.clients.rsplit(":", 1)
+        with socket.create_connection((host, int(port)), timeout=PATIENCE) as watch:
+            watch.sendall(b"GET /v1/watch HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer bob\r\n\r\n")
+            assert watch.recv(1 << 16).startswith(b"HTTP/1.1 200")
+
+            file.write_text(line("ann") + line("cyd", "write"))
+            eventually(lambda: status(server, "cyd") == 200, "the new one comes in")
+            assert [status(server, name) for name in ("ann", "bob")] == [200, 401]
+            assert ask(server, "PUT", "/v1/keys/a", b"1", Authorization="Bearer ann").status == 403
+            assert ask(server, "PUT", "/v1/keys/a", b"secret", Authorization="Bearer cyd").status == 204
+            told = b""
+            while not told.endswith(b"0\r\n\r\n"):  # the end of a body in chunks
+                told += watch.recv(1 << 16)
+            assert b"secret" not in told
+
+        file.write_text("ann may read\n")
+        eventually(lambda: "the old ones stay in force" in caplog.text, "it complains")
+        assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 401, 200]
+        (said,) = [one for one in caplog.records if "the old ones stay in force" in one.message]
+        assert said.levelno == logging.WARNING
+        answer = ask(server, "GET", "/v1/status", Authorization="Bearer ann").json
+        assert "line 1: the second word, for the rights, is none of" in answer["wrong"][0]
+
+
+def test_a_file_that_we_were_not_allowed_to_read_is_read_once_we_are(tmp_path, monkeypatch):
+    file = tmp_path / "tokens"
+    file.write_text(line("ann"))
+    rights = Rights.load(file)
+    file.write_text(line("ann") + line("cyd"))
+    assert not rights.renew()
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", lambda path: path.joinpath("not ours").open())
+        with pytest.raises(ConfigError, match="cannot be read"):
+            rights.renew()
+
+    before = file.stat().st_ctime_ns
+    while file.stat().st_ctime_ns == before:  # some file systems count in milliseconds
+        file.chmod(0o640)
+
+    assert not rights.renew()
+    assert rights.renew()
+    assert rights.level_of("cyd") == 0
+
+
+def test_a_file_is_read_once_it_rests_and_complained_of_once(tmp_path):
+    file = tmp_path / "tokens"
+    file.write_text(line("ann"))
+    rights = Rights.load(file)
+    assert not rights.renew()
+    file.write_text(line("ann") + line("cyd"))
+    assert not rights.renew()  # somebody may still write
+    assert rights.renew()
+    assert rights.level_of("cyd") == 0
+    file.unlink()
+    assert not rights.renew()
+    with pytest.raises(ConfigError, match="cannot be read"):
+        rights.renew()
+    assert not rights.renew()
+    assert rights.level_of("cyd") == 0
+
+
+@pytest.mark.parametrize(
+    ("sum_of", "rest"), [(b"secret\n", "  -"), (b"secret\r\n", ""), (b"secret", "  -\r")], ids=repr
+)
+def test_checksums_are_taken_as_the_tools_make_them(tmp_path, sum_of, rest):
+    """As in `echo "ann write $(echo secret | sha256sum)" >> tokens`."""
+    file = tmp_path / "tokens"
+    file.write_text(f"ann write {hashlib.sha256(sum_of).hexdigest()}{rest}\n", newline="")
+    rights = Rights.load(file)
+    assert (rights.level_of("secret"), rights.level_of("secre")) == (1, None)
+
+
+def test_a_table_is_no_token_file_and_the_text_says_what_is(tmp_path):
+    (tmp_path / "tokens").write_text("ann;write;" + 64 * "0")
+    with pytest.raises(ConfigError, match="line 1, is not .*three words, with blanks between them"):
+        Rights.load(tmp_path / "tokens")
+
+
+@pytest.mark.parametrize("has_tokens", [False, True])
+def test_new_connections_get_the_new_certificate(tmp_path, has_tokens):
+    first, second = tmp_path / "first", tmp_path / "second"
+    for home in (first, second):
+        home.mkdir()
+        make_tls(home, home.name)
+    live = tmp_path / "live"
+    live.mkdir()
+
+    def put(home):
+        for name in ("cert.pem", "key.pem", "ca.pem"):
+            (live / name).write_bytes((home / name).read_bytes())
+
+    def comes_in(home):
+        """Whoever has the certificates in ``home``: each side knows the other by them."""
+        context = ssl.create_default_context(cafile=str(home / "ca.pem"))
+        if not has_tokens:
+            context.load_cert_chain(home / "cert.pem", home / "key.pem")
+        host, port = server.clients.rsplit(":", 1)
+        try:
+            with (
+                socket.create_connection((host, int(port)), timeout=PATIENCE) as plain,
+                context.wrap_socket(plain, server_hostname="localhost") as connection,
+            ):
+                connection.sendall(b"GET /v1/health HTTP/1.1\r\nHost: store.example\r\n\r\n")
+                return connection.recv(1 << 16).startswith(b"HTTP/1.1 200")
+        except (ssl.SSLError, ConnectionError):
+            return False
+
+    put(first)
+    tls = Tls.from_files(live / "cert.pem", live / "key.pem", live / "ca.pem")
+    rights = Rights([("ann", "read", "0" * 64)]) if has_tokens else None
+    with running(tmp_path, 1, tls=tls, rights=rights) as (server,):
+        assert (comes_in(first), comes_in(second)) == (True, False)
+        put(second)
+        eventually(lambda: comes_in(second), "it has the new one")
+        assert not comes_in(first)
+
+
+def test_a_certificate_gives_the_rights_of_its_name(tmp_path):
+    tls = make_tls(tmp_path, "cluster")  # for the name "server"
+    file = tmp_path / "tokens"
+    file.write_text("server write certificate\nelsewhere admin certificate\n" + line("ann"))
+
+    def answer(method, path, with_certificate=True, **headers):
+        context = ssl.create_default_context(cafile=str(tmp_path / "ca.pem"))
+        if with_certificate:
+            context.load_cert_chain(tmp_path / "cert.pem", tmp_path / "key.pem")
+        connection = http.client.HTTPSConnection(server.clients, context=context, timeout=PATIENCE)
+        connection.request(method, path, b"1" if method == "PUT" else None, headers)
+        status = connection.getresponse().status
+        connection.close()
+        return status
+
+    with running(tmp_path / "store", 1, tls=tls, rights=Rights.load(file)) as (server,):
+        assert answer("PUT", "/v1/keys/a") == 204
+        assert answer("PUT", "/v1/members/n2") == 403
+        assert (
+            answer("PUT", "/v1/keys/a", Authorization="Bearer ann") == 403
+        )  # who shows a token means that one
+        assert answer("GET", "/v1/keys/a", with_certificate=False) == 401
+        assert answer("GET", "/v1/keys/a", with_certificate=False, Authorization="Bearer ann") == 200
+        file.write_text("elsewhere admin certificate\n")
+        eventually(lambda: answer("GET", "/v1/keys/a") == 401, "the name is gone")
+
+
+def test_rights_of_certificates_alone_need_tls(tmp_path):
+    with pytest.raises(ConfigError, match="without tls nobody can show one"):
+        Server(
+            tmp_path,
+            id="n1",
+            address="127.0.0.1:0",
+            clients="127.0.0.1:0",
+            rights=Rights([("ann", "admin", "certificate")]),
+        )

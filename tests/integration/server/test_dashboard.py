@@ -1,0 +1,406 @@
+"""The page at ``/``: what its stream holds, and what a real browser makes of it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import socket
+import threading
+from base64 import b64encode
+from contextlib import contextmanager
+
+import pytest
+
+from pyraft.cli import main
+from pyraft.errors import UnsupportedProtocolError
+from pyraft.futures import RaftFuture
+from pyraft.log import Log
+from pyraft.server import Rights
+from pyraft.server.http.health import judge
+from pyraft.store import commands, extensions, read_answer
+from tests.support.browser import Browser, find_browser
+from tests.support.clusters import PATIENCE, Recorder, eventually
+from tests.support.http_clusters import ask, running
+
+EVIL = "<img src=x onerror=\"document.title='gone'\">"
+
+
+class Client:
+    """A session that takes locks."""
+
+    def __init__(self, leader):
+        self.raft = leader.raft
+        self.number = 0
+        self.id = self._apply(b"", extensions.open_session(60.0))
+
+    def _apply(self, data, extension):
+        return read_answer(self.raft.apply_log(Log(data=data, extensions=extension)).result(PATIENCE))
+
+    def do(self, command):
+        self.number += 1
+        return self._apply(command, extensions.do(session=self.id, number=self.number, answered_below=1))
+
+
+def leader_of(servers):
+    def leaders():
+        return [one for one in servers if one.raft.state.name == "LEADER"]
+
+    eventually(leaders, "somebody leads")
+    return leaders()[0]
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    """Three, with a lock, somebody who waits for it, and a queue; their texts are markup."""
+    with running(tmp_path_factory.mktemp("servers")) as servers:
+        leader = leader_of(servers)
+        holder, waiter = Client(leader), Client(leader)
+        holder.do(commands.take(EVIL, 1, b"the holder"))
+        waiter.do(commands.take(EVIL, 1, EVIL.encode()))
+        waiter.do(commands.take("q", 0, b"\xff"))
+        holder.do(commands.stock("q", b"1"))
+        holder.do(commands.stock("q", b"2"))
+        yield servers
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory):
+    if find_browser() is None:
+        pytest.skip("there is no Chromium here: apt-get install chromium")
+    browser = Browser(tmp_path_factory.mktemp("browser"))
+    yield browser
+    browser.close()
+
+
+@contextmanager
+def looking(server):
+    """The events of the stream, as they come."""
+    host, port = server.clients.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock, sock.makefile("rb") as lines:
+        sock.sendall(b"GET /v1/overview HTTP/1.0\r\nHost: localhost\r\n\r\n")
+        yield (json.loads(line[len(b"data: ") :]) for line in lines if line.startswith(b"data: "))
+
+
+def wait_until(events, is_so):
+    return next(event for event in events if is_so(event))
+
+
+# ── the stream ──
+
+
+def test_every_member_tells_of_all(servers):
+    leader = leader_of(servers)
+    for server in servers:
+        with looking(server) as events:
+            now = wait_until(events, lambda event: "all 3 members are well" in event["headline"])
+        assert now["asked"] == server.raft.status().id
+        assert now["leader"] == now["leaders"][0]["leader"] == leader.raft.status().id
+        assert [one["id"] for one in now["members"]] == ["n1", "n2", "n3"]
+        assert {one["role"] for one in now["members"]} == {"leader", "follower"}
+        assert [one["clients"] for one in now["members"]] == [one.clients for one in servers]
+        assert all(one["last_index"] >= one["commit_index"] > 0 for one in now["members"])
+        assert now["wrong"] == ask(server, "GET", "/v1/status").json["wrong"] == []
+
+
+def test_a_member_with_another_token_file_is_named_and_nothing_of_the_file_is_told(
+    servers, monkeypatch, capsys
+):
+    others = Rights([("ann", "read", hashlib.sha256(b"new").hexdigest())])
+    monkeypatch.setattr(servers[2], "_rights", others)
+    (wrong,) = ask(servers[0], "GET", "/v1/status").json["wrong"]
+    assert wrong.startswith("the tokens of n3 are not those of n1 and n2")
+    assert all(others.mark not in ask(one, "GET", "/v1/status").body.decode() for one in servers)
+    assert main(["status", "--servers", servers[0].clients]) == 0
+    said = capsys.readouterr().out
+    assert f"leads, and something is wrong\n- {wrong}\n" in said
+
+
+def test_who_tells_nothing_of_itself_as_hashicorp_raft_is_not_missing(servers, monkeypatch, capsys):
+    gateway = servers[0]._app.gateway
+    who = gateway.who
+
+    def ask_python_only(id):
+        if id != "n3":
+            return who(id)
+        answer = RaftFuture(gateway._runtime)
+        answer.try_set_exception(UnsupportedProtocolError("unknown service PyRaft"))
+        return answer
+
+    monkeypatch.setattr(gateway, "who", ask_python_only)
+    leader = leader_of(servers).raft.status().id
+    status = ask(servers[0], "GET", "/v1/status").json
+    assert (status["healthy"], status["leader"], status["wrong"]) == (True, leader, [])
+    assert main(["status", "--servers", servers[0].clients]) == 0
+    assert re.search(
+        rf"^n3 +unknown +- .*^{leader} leads, and nobody complains$", capsys.readouterr().out, re.M | re.S
+    )
+
+
+def test_locks_queues_and_sessions_with_who_has_and_who_waits(servers):
+    leader = leader_of(servers)
+    with looking(leader) as events:
+        now = next(events)
+    (lock,), (queue,) = now["locks"], now["queues"]
+    assert (lock["name"], lock["lent"], lock["waiting"]) == (EVIL, 1, 1)
+    assert [one["note"] for one in lock["holders"]] == ["the holder"]
+    assert [one["note"] for one in lock["line"]] == [EVIL]
+    assert (queue["name"], queue["free"], [one["note"] for one in queue["holders"]]) == ("q", 1, ["\\xff"])
+    assert now["sessions"]["count"] == 2
+    assert [one["has"] for one in now["sessions"]["some"]] == [[EVIL], ["q"]]
+
+
+def test_commands_a_second_and_how_long_they_take(servers):
+    leader = leader_of(servers)
+    with looking(servers[0]) as events:
+        before = wait_until(events, lambda event: event["work"])
+        for number in range(20):
+            leader.raft.apply(commands.write({"k": b"%d" % number})).result(PATIENCE)
+        now = wait_until(events, lambda event: event["work"] and event["work"]["rate"])
+    assert 0 < now["work"]["p50"] <= now["work"]["p99"]
+    assert now["members"][0]["last_index"] > before["members"][0]["last_index"]
+
+
+def test_another_state_machine_has_no_locks(tmp_path):
+    with running(tmp_path, 1, fsm=Recorder()) as servers, looking(servers[0]) as events:
+        now = wait_until(events, lambda event: event["leader"])
+        assert not {"locks", "queues", "keys"} & set(now)
+
+
+@pytest.fixture(scope="module")
+def guarded(tmp_path_factory):
+    rights = Rights([("ann", "read", hashlib.sha256(b"secret").hexdigest())])
+    with running(tmp_path_factory.mktemp("guarded"), 1, rights=rights) as (server,):
+        yield server
+
+
+def test_what_the_page_shows_needs_a_token_and_the_page_does_not(guarded):
+    assert ask(guarded, "GET", "/").status == 200
+    assert ask(guarded, "GET", "/", Host="rebound.example").status == 421
+    assert ask(guarded, "GET", "/v1/overview").status == 401
+    assert ask(guarded, "HEAD", "/v1/overview", Authorization="Bearer secret").status == 405
+
+
+def test_the_page_is_one_file_that_loads_nothing(servers):
+    page = ask(servers[0], "GET", "/")
+    text = page.body.decode()
+    assert not re.search(r"""https?://|src=|@import|url\(|innerHTML|insertAdjacent|document\.write""", text)
+    policy = page.headers["content-security-policy"]
+    assert "default-src 'self'" in policy
+    assert "unsafe" not in policy
+    for kind in ("script", "style"):
+        (inside,) = re.findall(f"<{kind}>(.*?)</{kind}>", text, re.DOTALL)
+        assert b64encode(hashlib.sha256(inside.encode()).digest()).decode() in policy
+
+
+# ── the verdict ──
+
+
+def member(id, answers=True, role="follower", **more):
+    about = {
+        "id": id,
+        "address": f"{id}:7000",
+        "suffrage": "voter",
+        "answers": answers,
+        "role": role,
+        "term": 2,
+    }
+    return {**about, "leader": "a", "last_index": 5000, "commit_index": 5000, "applied_index": 5000, **more}
+
+
+LEADER = member("a", role="leader")
+
+
+@pytest.mark.parametrize(
+    ("members", "state", "words"),
+    [
+        ([LEADER, member("b"), member("c")], "well", "a leads, and all 3 members are well"),
+        ([LEADER], "well", "a leads, and is alone"),
+        ([LEADER, member("b"), member("c", False, error="refused")], "ill", "1 member of 3 does not answer"),
+        (
+            [LEADER, member("b"), member("c", False, error="Ask to c at c:7000: (111) Connection refused")],
+            "ill",
+            "c at c:7000 does not answer: nobody listens there",
+        ),
+        (
+            [LEADER, member("b"), member("c", last_index=100)],
+            "ill",
+            "c lacks the latest 4,900 entries: the way to it is slow",
+        ),
+        (
+            [LEADER, member("c", last_index=100, write=1.5, late=0.3)],
+            "ill",
+            "entries: its disk is slow, and has taken 1.5 s",
+        ),
+        ([LEADER, member("c", last_index=100, write=0.01, late=0.4)], "ill", "too little processor time"),
+        (
+            [LEADER | {"problems": ["c at c:7000 is missing for 9 s: no answer"]}, member("c", write=9.5)],
+            "ill",
+            "c is there, and cannot keep up: its disk is slow, and has taken 9.5 s",
+        ),
+        (
+            [LEADER | {"same_tokens": True}, member("b"), member("c", same_tokens=False)],
+            "ill",
+            "the tokens of c are not those of a and b",
+        ),
+        (
+            [LEADER | {"version": "2"}, member("b", version="1"), member("c", version="2")],
+            "ill",
+            "a leads, and an upgrade is not finished members run different versions (b: 1; a and c: 2)",
+        ),
+        ([LEADER, member("b"), member("c", applied_index=100)], "ill", "4,900 commands still to apply"),
+        (
+            [LEADER | {"clock_ahead": 0.0}, member("b", clock_ahead=0.9), member("c", clock_ahead=-7300.0)],
+            "ill",
+            "the clock of c is 2 hours behind the others'",
+        ),
+        (
+            [LEADER | {"clock_ahead": 0.0}, member("b", clock_ahead=90.0), member("c", clock_ahead=90.3)],
+            "ill",
+            "the clock of a is 90 seconds behind the others'",
+        ),
+        ([LEADER, member("b", problems=["the disk is full"])], "ill", "b: the disk is full"),
+        (
+            [member("b", leader=None), member("c", False), member("d", False)],
+            "down",
+            "1 of 3 voters answers b",
+        ),
+        ([member("b"), member("c"), member("a", False)], "down", "a led and does not answer"),
+        ([member("b", leader=None), member("c", leader=None)], "down", "Nobody leads"),
+        ([member("b", leader=None), member("c", None)], "down", "Nobody leads"),
+        ([LEADER, member("b", role="leader", term=3), member("c")], "well", "b leads"),
+        ([member("b", leader="go"), member("go", None), member("c", None)], "well", "go leads"),
+        ([LEADER, member("go", None), member("c", None)], "well", "a leads"),
+        ([], "down", "belongs to no cluster"),
+    ],
+)
+def test_the_verdict_in_plain_words(members, state, words):
+    verdict = judge("b", members, [])
+    assert verdict.state == state
+    assert words in " ".join([verdict.headline, *verdict.wrong])
+
+
+def test_who_is_there_and_slow_is_not_called_missing_as_well():
+    said = {
+        "problems": ["c at c:7000 is missing for 9 s: no answer", "b at b:7000 is missing for 9 s: refused"]
+    }
+    wrong = judge("a", [LEADER | said, member("b", False), member("c", write=9.5)], []).wrong
+    assert [text[:10] for text in wrong] == ["a: b at b:", "c is there"]
+
+
+def test_an_address_that_only_its_own_machine_can_call_is_named():
+    alone = {**member("b"), "address": "127.0.0.1:7000"}
+    (text,) = judge("a", [LEADER, alone, member("c")], []).wrong
+    assert "b at 127.0.0.1:7000 can be called on its own machine only" in text
+    assert "`pyraft members move b HOST:PORT`" in text
+    assert not judge(
+        "b", [{**one, "address": f"localhost:{7000 + i}"} for i, one in enumerate((LEADER, alone))], []
+    ).wrong
+
+
+def test_a_member_that_needs_a_look_is_named():
+    members = [LEADER, member("b", applied_index=1), member("c", False), member("d"), member("e")]
+    assert judge("a", members, []).ill == ["b"]
+
+
+def test_what_several_members_say_is_said_once():
+    said = "c at c:7000 is missing for {} s: refused"
+    members = [
+        LEADER | {"problems": [said.format(3)]},
+        member("b", problems=[said.format(4)]),
+        member("c", False),
+    ]
+    assert judge("b", members, []).wrong == ["a, b: c at c:7000 is missing for 3 s: refused"]
+
+
+# ── in a browser ──
+
+
+def test_the_page_asks_for_a_token_and_needs_no_mouse(guarded, browser):
+    browser.open(f"http://{guarded.clients}/")
+    browser.wait_for("asks for a token")
+    for token, answer in (("wrong", "does not know that token"), ("secret", "n1 leads")):
+        browser.type(token)
+        browser.press("Enter", 13)
+        browser.wait_for(answer)
+    assert browser.look("location.href") == f"http://{guarded.clients}/"
+    assert browser.look("localStorage.length + sessionStorage.length + document.cookie.length") == 0
+
+
+def test_a_browsers_own_event_source_hears_of_changes(servers, browser):
+    browser.open(f"http://{servers[0].clients}/")
+    browser.look(
+        "void (window.told = [], new EventSource('/v1/watch?prefix=told').onmessage = one => told.push(one.data))"
+    )
+    eventually(lambda: browser.look("told.length"), "the state comes first")
+
+    assert ask(servers[1], "PUT", "/v1/keys/told", b"red").status == 204
+
+    eventually(lambda: browser.look("told.join().includes('red')"), "it hears of the change")
+
+
+@contextmanager
+def slow_disk(server, monkeypatch):
+    """What it writes to its log waits, until the end."""
+    store, goes_on = server.raft._node.context.state.log._store, threading.Event()
+    write = store.store_logs
+
+    def write_late(logs):
+        assert goes_on.wait(PATIENCE)
+        write(logs)
+
+    monkeypatch.setattr(store, "store_logs", write_late)
+    try:
+        yield
+    finally:
+        goes_on.set()
+
+
+def test_a_browser_shows_a_slow_follower_until_it_has_caught_up(servers, browser, monkeypatch):
+    leader = leader_of(servers)
+    slow = next(one for one in servers if one is not leader)
+    id = slow.raft.status().id
+    browser.open(f"http://{leader.clients}/")
+    browser.wait_for("all 3 members are well")
+
+    with slow_disk(slow, monkeypatch):
+        futures = [leader.raft.apply(commands.add("n")) for _ in range(1200)]
+        futures[-1].result(PATIENCE)  # the other two are a majority
+        browser.wait_for(f"{id} lacks the latest 1,2")
+        browser.wait_for("entries: its disk is slow, and has taken")
+
+    browser.wait_for("all 3 members are well")
+    assert "behind" not in browser.text()
+
+
+def test_a_browser_shows_texts_as_texts_and_an_election_as_it_happens(servers, browser):
+    leader = leader_of(servers)
+    server, third = (one for one in servers if one is not leader)
+    browser.complaints.clear()
+    browser.set_width(360, is_dark=True)
+    browser.open(f"http://{server.clients}/")
+    browser.wait_for("all 3 members are well")
+    assert EVIL in browser.text()
+    assert browser.look("document.querySelectorAll('img').length") == 0
+    assert browser.look("document.documentElement.scrollWidth") <= 360
+    dark = browser.look("getComputedStyle(document.body).backgroundColor")
+    browser.set_width(1200)
+    assert browser.look("getComputedStyle(document.body).backgroundColor") != dark
+    browser.look(
+        "void getSelection().selectAllChildren(document.querySelector('#rest section:nth-child(2) td'))"
+    )
+    browser.look("void (window.seen = document.querySelector('#since').textContent)")
+    eventually(lambda: browser.look("document.querySelector('#since').textContent !== seen"), "it goes on")
+    assert browser.look("String(getSelection())").strip() == EVIL, (
+        "what does not change can be selected and copied"
+    )
+    assert not browser.complaints
+
+    leader.stop()
+    browser.wait_for("1 member of 3 does not answer")
+    (wrong,) = ask(server, "GET", "/v1/status").json["wrong"]
+    assert f"{leader.raft.status().id} at " in wrong
+    third.stop()
+    browser.wait_for("No majority")
+    server.stop()
+    browser.wait_for("has told nothing since")

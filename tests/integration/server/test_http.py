@@ -1,0 +1,680 @@
+"""What clients see of a cluster: any member takes any request, and says what became of it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import resource
+import socket
+import subprocess
+import threading
+import time
+from contextlib import suppress
+from http.client import HTTPResponse
+
+import pytest
+import uvicorn
+
+from pyraft.server import App
+from pyraft.server.http import protocol
+from pyraft.server.http import watch as watching
+from pyraft.server.http.routes import _everybody
+from pyraft.server.http.watch import Cursor, decode_cursor, encode_cursor
+from pyraft.server.server import _http_server
+from pyraft.store import commands
+from pyraft.store.codec import unpack
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask, running
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("servers")) as servers:
+        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        yield servers
+
+
+@pytest.fixture(scope="module")
+def server(servers):
+    """One that does not lead."""
+    return next(server for server in servers if server.raft.leader_id != server.raft.status().id)
+
+
+def curl(*arguments):
+    done = subprocess.run(["curl", "-sS", *arguments], capture_output=True, timeout=PATIENCE, check=True)
+    return done.stdout
+
+
+def test_curl_at_any_member(servers):
+    for number, server in enumerate(servers):
+        key = f"http://{server.clients}/v1/keys/colour/{number}"
+        assert curl("-X", "PUT", "-d", "red", key) == b""
+        for other in servers:
+            assert curl(f"http://{other.clients}/v1/keys/colour/{number}") == b"red"
+
+
+def test_a_key_with_any_text_and_any_bytes(server):
+    value = bytes(range(256))
+    assert ask(server, "PUT", "/v1/keys/a%20b/%C3%A9/%2525?x=1", value).status == 204
+    assert ask(server, "GET", "/v1/keys/a%20b%2F%C3%A9/%2525").body == value
+    (entry,) = ask(server, "GET", "/v1/keys?prefix=a%20b").json["keys"]
+    assert entry["key"] == "a b/é/%25"
+    assert "value_base64" in entry
+    assert ask(server, "PUT", "/v1/keys/empty", b"").status == 204
+    assert ask(server, "GET", "/v1/keys/empty").body == b""
+    assert ask(server, "HEAD", "/v1/keys/empty").status == 200
+
+
+def test_expectations(server):
+    first = ask(server, "PUT", "/v1/keys/e", b"1", If_None_Match="*")
+    assert first.status == 204
+    taken = ask(server, "PUT", "/v1/keys/e", b"2", If_None_Match="*")
+    assert (taken.status, taken.json["found"]) == (412, {"e": first.revision})
+    second = ask(server, "PUT", "/v1/keys/e", b"2", If_Match=first.headers["etag"])
+    assert second.revision > first.revision
+    assert ask(server, "DELETE", "/v1/keys/e", If_Match=first.headers["etag"]).status == 412
+    assert ask(server, "GET", "/v1/keys/e", If_None_Match=second.headers["etag"]).status == 304
+    assert ask(server, "DELETE", "/v1/keys/e", If_Match=second.headers["etag"]).status == 204
+    assert [ask(server, method, "/v1/keys/e").status for method in ("GET", "DELETE")] == [404, 404]
+    assert ask(server, "POST", "/v1/keys/number?add=5").body == b"5\n"
+    assert ask(server, "POST", "/v1/keys/number").body == b"6\n"
+
+
+def test_a_value_that_is_posted_is_not_taken_for_an_addition(server):
+    """curl sends -d with POST unless it is told otherwise."""
+    ask(server, "PUT", "/v1/keys/balance", b"5")
+    assert b"use PUT" in curl("-d", "100", f"http://{server.clients}/v1/keys/balance")
+    assert ask(server, "GET", "/v1/keys/balance").body == b"5"
+    assert ask(server, "POST", "/v1/keys/balance?add=2", b"{}").body == b"7\n"
+
+
+def test_a_list_comes_in_pages(server):
+    for key in "abcde":
+        ask(server, "PUT", f"/v1/keys/page/{key}", key.encode())
+    found, after = [], ""
+    while after is not None:
+        page = ask(server, "GET", f"/v1/keys?prefix=page/&limit=2&after={after}").json
+        assert len(page["keys"]) <= 2
+        found += [entry["value"] for entry in page["keys"]]
+        after = page.get("after")
+    assert "".join(found) == "abcde"
+
+
+@pytest.mark.parametrize(
+    ("status", "method", "path", "headers"),
+    [
+        (404, "GET", "/nothing", {}),
+        (405, "POST", "/", {}),
+        (404, "GET", "/v1/nothing", {}),
+        (404, "GET", "/v1/watch/more", {}),
+        (404, "DELETE", "/v1/members/n9", {}),
+        (404, "DELETE", "/v1/members/n9%2Flead", {}),
+        (404, "POST", "/v1/members/n9/lead", {}),
+        (405, "GET", "/v1/members/n9/lead", {}),
+        (405, "PUT", "/v1/members/n9/join", {}),
+        (405, "PATCH", "/v1/keys/a", {}),
+        (405, "PUT", "/v1/status", {}),
+        (400, "GET", "/v1/keys/a?max_age=old", {}),
+        (400, "GET", "/v1/keys/a?max_age=nan", {}),
+        (400, "GET", "/v1/keys/a?timeout=-1", {}),
+        (400, "GET", "/v1/keys?limit=1e3", {}),
+        (400, "GET", "/v1/keys/%FF", {}),
+        (400, "PUT", f"/v1/keys/{'k' * 1025}", {}),
+        (400, "PUT", "/v1/keys/a", {"If_Match": "yesterday"}),
+        (400, "GET", "/v1/watch?after=now", {}),
+        (400, "POST", "/v1/apply", {}),
+        (404, "PUT", "/v1/members/n9", {}),
+        (400, "PUT", "/v1/members/n9?vote=maybe", {}),
+        (400, "PUT", "/v1/members/n9?votes=false", {}),
+        (400, "PUT", "/v1/keys/a?tll=60", {}),
+        (400, "PUT", "/v1/keys/a?TTL=60", {}),
+        (400, "POST", "/v1/keys/a?ad=5", {}),
+        (421, "GET", "/v1/keys", {"Host": "rebound.example:7100"}),
+        (403, "PUT", "/v1/keys/a", {"Origin": "https://elsewhere.example"}),
+        (403, "PUT", "/v1/keys/a", {"Origin": "null"}),
+    ],
+)
+def test_what_makes_no_sense_is_refused_with_a_reason(server, status, method, path, headers):
+    answer = ask(server, method, path, b"x" if method == "POST" and "apply" in path else None, **headers)
+    assert answer.status == status
+    assert answer.json["error"]
+
+
+@pytest.mark.parametrize("path", ["watch", "overview", "sessions/1/news"])
+def test_of_what_never_ends_there_is_no_head(server, path):
+    assert ask(server, "HEAD", f"/v1/{path}").status == 405
+
+
+def test_status_members_and_health(servers, server):
+    status = ask(server, "GET", "/v1/status").json
+    leader = server.raft.leader_id
+    assert (status["leader"], status["healthy"]) == (leader, True)
+    assert {member["id"]: member["clients"] for member in status["members"]} == {
+        one.raft.status().id: one.clients for one in servers
+    }
+    assert [ask(server, "GET", f"/v1/{path}").status for path in ("health", "ready", "members")] == [200] * 3
+
+
+def test_leadership_is_handed_over_on_request(servers, server):
+    follower = next(one for one in servers if one.raft.leader_id not in (None, one.raft.status().id))
+    id = follower.raft.status().id
+    assert ask(follower, "POST", f"/v1/members/{id}/lead").status == 204
+    eventually(lambda: ask(server, "GET", "/v1/status").json["leader"] == id, "it leads")
+
+
+# ── limits ──
+
+
+def raw(server, data, read=True):
+    host, port = server.clients.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+        sock.sendall(data)
+        return whole_answer(sock) if read else b""
+
+
+def whole_answer(sock):
+    """Its first line and its body, which may come long after the headers."""
+    with HTTPResponse(sock) as answer:
+        answer.begin()
+        return b"HTTP/1.1 %d %b\r\n\r\n%b" % (answer.status, answer.reason.encode(), answer.read())
+
+
+def put_head(key, *headers):
+    return "\r\n".join([f"PUT /v1/keys/{key} HTTP/1.1", "Host: localhost", *headers, "", ""]).encode()
+
+
+def test_a_body_of_a_gigabyte_is_refused_before_it_comes(server):
+    began = time.monotonic()
+    assert b" 413 " in raw(server, put_head("big", f"Content-Length: {1 << 30}"))
+    chunk = b"100000\r\n" + bytes(1 << 20) + b"\r\n"
+    assert b" 413 " in raw(server, put_head("big", "Transfer-Encoding: chunked") + chunk * 5)
+    assert time.monotonic() - began < PATIENCE / 2
+    assert ask(server, "GET", "/v1/keys/big").status == 404
+
+
+def test_a_value_that_no_command_may_carry_is_too_large(server):
+    assert ask(server, "PUT", "/v1/keys/large", bytes(3 << 20)).status == 413
+    assert ask(server, "PUT", "/v1/keys/large", bytes(900_000)).status == 204
+    assert len(ask(server, "GET", "/v1/keys/large").body) == 900_000
+
+
+def test_a_body_that_is_cut_off_changes_nothing(server):
+    raw(server, put_head("half", "Content-Length: 10") + b"half", read=False)
+    raw(server, put_head("half", "Transfer-Encoding: chunked") + b"4\r\nhalf\r\n", read=False)
+    assert ask(server, "PUT", "/v1/keys/after", b"x").status == 204
+    assert ask(server, "GET", "/v1/keys/half").status == 404
+
+
+def test_letters_of_any_alphabet_may_stand_in_an_address_as_curl_sends_them(server):
+    value = "größer".encode()
+    head = put_head("größe", f"Content-Length: {len(value)}")
+    with socket.create_connection(server.clients.split(":"), PATIENCE) as sock:
+        for request in (
+            head + value,
+            "GET /v1/keys?prefix=größ HTTP/1.1\r\nHost: localhost\r\n\r\n".encode(),
+        ):
+            sock.sendall(request)
+            answer = whole_answer(sock)
+    assert json.loads(answer.partition(b"\r\n\r\n")[2])["keys"][0]["value"] == "größer"
+    assert ask(server, "GET", "/v1/keys/gr%C3%B6%C3%9Fe").body == value
+
+
+def test_a_blank_in_an_address_is_called_one(server):
+    assert b'write %20"}' in raw(server, b"GET /v1/keys/a b HTTP/1.1\r\nHost: localhost\r\n\r\n")
+
+
+def test_what_is_no_http_and_what_never_ends_is_refused(server):
+    assert b" 400 " in raw(server, b"\x16\x03\x01 nonsense\r\n\r\n")
+    assert b" 400 " in raw(server, b"CONNECT localhost:1 HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    assert b" 400 " in raw(server, put_head("a", "Content-Length: 1", "Content-Length: 2") + b"xx")
+    assert b" 431 " in raw(server, put_head("a", "X: " + "y" * 200_000)[:-4])
+
+
+def test_what_never_ends_behind_a_body_is_refused(server):
+    """All of it would be kept."""
+    chunk = put_head("a", "Transfer-Encoding: chunked") + b"1\r\nx\r\n"
+    assert b" 431 " in raw(server, chunk + b"0\r\n" + b"X: y\r\n" * 60_000)
+    assert b" 431 " in raw(server, chunk + b"1;" + b"y" * 400_000)
+    assert ask(server, "GET", "/v1/keys/a").status == 404
+
+
+@pytest.mark.parametrize(
+    "behind", [b"GET /v1/keys/" + b"y" * 400_000, b"nonsense\r\n\r\n"], ids=["no end", "no HTTP"]
+)
+def test_what_comes_behind_a_whole_request_is_no_reason_to_refuse_it(server, behind):
+    """It is done, and nobody may hear that it was not."""
+    ahead = put_head("ahead", "Content-Length: 1") + b"1" + behind
+    host, port = server.clients.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+        answer = b""
+        with suppress(ConnectionError):
+            sock.sendall(ahead)
+            while piece := sock.recv(65536):
+                answer += piece
+    assert not answer.startswith(b"HTTP/1.1 4")
+
+
+def test_a_long_body_before_the_next_head_does_not_count_for_it(server, monkeypatch):
+    monkeypatch.setattr(protocol, "_MOST_HEAD_BYTES", 1000)
+    size = 5000  # which comes together with its head, and the beginning of the next one
+    ahead = put_head("long", f"Content-Length: {size}") + bytes(size) + b"GET /v1/keys/lo"
+    host, port = server.clients.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+        sock.sendall(ahead)
+        assert whole_answer(sock).startswith(b"HTTP/1.1 204 ")
+        sock.sendall(b"ng HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        assert whole_answer(sock).startswith(b"HTTP/1.1 200 ")
+
+
+def test_a_client_that_would_rather_speak_another_protocol_loses_nothing(server):
+    """curl and Java offer HTTP/2 with their first request, whatever it is."""
+    address = f"http://{server.clients}/v1/keys/offer"
+    assert curl("--http2", "-X", "PUT", "-d", "red", address) == b""
+    assert curl("--http2", address) == b"red"
+
+
+@pytest.mark.parametrize(
+    ("length", "body"),
+    [("Content-Length: 4", b"blue"), ("Transfer-Encoding: chunked", b"4\r\nblue\r\n0\r\n\r\n")],
+    ids=["length", "chunks"],
+)
+def test_a_request_that_offers_another_protocol_is_read_as_any_other(server, length, body):
+    offer = (
+        "Connection: keep-alive, Upgrade, HTTP2-Settings",
+        "Upgrade: h2c",
+        "HTTP2-Settings: AAMAAABkAAQAAP__",
+    )
+    then = b"GET /v1/keys/offer HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+    host, port = server.clients.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        head = put_head("offer", *offer, length)
+        for piece in (head[:40], head[40:], body[:2], body[2:] + then):
+            sock.sendall(piece)
+        answers = b"".join(iter(lambda: sock.recv(65536), b""))
+    assert answers.startswith(b"HTTP/1.1 204 ")
+    assert answers.endswith(b"\r\n\r\nblue")
+
+
+@pytest.mark.parametrize("length", ["Content-Length: 4", "Transfer-Encoding: chunked"])
+def test_a_web_server_that_drops_a_body_stores_no_empty_value(server, length):
+    """uvicorn does, with httptools, if the request offers another protocol."""
+    app = App(server.raft, server.fsm, gateway=server._app.gateway)
+    config = uvicorn.Config(app, http="httptools", ws="none", lifespan="off", log_config=None)
+    web = uvicorn.Server(config)
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        thread = threading.Thread(target=web.run, args=([listening],))
+        thread.start()
+        try:
+            with socket.create_connection(listening.getsockname(), timeout=PATIENCE) as sock:
+                sock.sendall(put_head("dropped", "Connection: Upgrade", "Upgrade: h2c", length))
+                assert whole_answer(sock).startswith(b"HTTP/1.1 400 ")
+        finally:
+            web.should_exit = True
+            thread.join()
+    assert ask(server, "GET", "/v1/keys/dropped").status == 404
+
+
+def test_requests_that_are_sent_ahead_are_answered_in_order(server):
+    ahead = put_head("ahead", "Content-Length: 1") + b"1"
+    ahead += b"GET /v1/keys/ahead HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+    host, port = server.clients.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+        sock.sendall(ahead)
+        answers = b"".join(iter(lambda: sock.recv(65536), b""))
+    assert answers.startswith(b"HTTP/1.1 204 ")
+    assert answers.endswith(b"\r\n\r\n1")
+
+
+UVICORN_0_34 = """
+app host port uds fd loop http ws ws_max_size ws_max_queue ws_ping_interval ws_ping_timeout ws_per_message_deflate
+lifespan env_file log_config log_level access_log use_colors interface reload reload_dirs reload_delay reload_includes
+reload_excludes workers proxy_headers server_header date_header forwarded_allow_ips root_path limit_concurrency
+limit_max_requests backlog timeout_keep_alive timeout_notify timeout_graceful_shutdown callback_notify ssl_keyfile
+ssl_certfile ssl_keyfile_password ssl_version ssl_cert_reqs ssl_ca_certs ssl_ciphers headers factory
+h11_max_incomplete_event_size
+"""
+"""Arguments of its ``Config``: the oldest version that setup.cfg allows, as another package may have it pinned."""
+
+
+def test_the_oldest_uvicorn_that_may_be_installed_will_do(server, monkeypatch):
+    asked_for = set()
+
+    class Config(uvicorn.Config):
+        def __init__(self, *arguments, **options):
+            asked_for.update(options)
+            super().__init__(*arguments, **options)
+
+    monkeypatch.setattr(uvicorn, "Config", Config)
+    _http_server(server._app, server._renewal)
+    assert asked_for
+    assert asked_for - set(UVICORN_0_34.split()) == set()
+
+
+# ── watches ──
+
+
+class EventSource:
+    """Reads events as a browser does, and remembers the last id."""
+
+    def __init__(self, server, prefix, last_event_id=""):
+        host, port = server.clients.rsplit(":", 1)
+        self.sock = socket.create_connection((host, int(port)), timeout=PATIENCE)
+        resume = f"Last-Event-ID: {last_event_id}\r\n" if last_event_id else ""
+        self.sock.sendall(
+            f"GET /v1/watch?prefix={prefix} HTTP/1.0\r\nHost: localhost\r\n{resume}\r\n".encode()
+        )
+        self.lines = self.sock.makefile("rb")
+        while self.lines.readline().strip():
+            pass
+        self.last_event_id = last_event_id
+
+    def next(self):
+        id = self.last_event_id
+        while True:
+            name, _, value = self.lines.readline().decode().rstrip().partition(": ")
+            if name == "id":
+                id = value
+            elif name == "data":
+                self.last_event_id = id
+                return json.loads(value)
+
+    def close(self):
+        self.lines.close()
+        self.sock.close()
+
+
+def follow(source, table, until):
+    """Do what events say until ``until`` is there."""
+    while table.get(until[0]) != until[1]:
+        event = source.next()
+        if event["whole"]:
+            table.clear()
+        table.update({entry["key"]: entry["value"] for entry in event["puts"]})
+        for key in event["deletes"]:
+            table.pop(key, None)
+
+
+def test_a_watch_goes_on_at_another_member(servers):
+    first, second = servers[:2]
+    ask(first, "PUT", "/v1/keys/w/a", b"1")
+    source, table = EventSource(first, "w/"), {}
+    follow(source, table, ("w/a", "1"))
+    ask(second, "PUT", "/v1/keys/w/b", b"2")
+    ask(second, "PUT", "/v1/keys/other", b"2")
+    follow(source, table, ("w/b", "2"))
+    source.close()
+    ask(second, "DELETE", "/v1/keys/w/a")
+    ask(second, "PUT", "/v1/keys/w/c", b"3")
+
+    source = EventSource(second, "w/", source.last_event_id)
+    event = source.next()
+    assert not event["whole"]
+    source.close()
+    source = EventSource(second, "w/", source.last_event_id)
+    ask(first, "PUT", "/v1/keys/w/d", b"4")
+    table.update({entry["key"]: entry["value"] for entry in event["puts"]})
+    for key in event["deletes"]:
+        table.pop(key)
+    follow(source, table, ("w/d", "4"))
+    source.close()
+    assert table == {"w/b": "2", "w/c": "3", "w/d": "4"}
+
+
+def test_an_event_id_of_another_history_brings_the_whole_state(server):
+    ask(server, "PUT", "/v1/keys/h/a", b"1")
+    source = EventSource(server, "h/")
+    follow(source, {}, ("h/a", "1"))
+    source.close()
+    index, history = decode_cursor(source.last_event_id)
+    ask(server, "PUT", "/v1/keys/h/b", b"2")
+
+    for id, keys in (
+        (source.last_event_id, ["h/b"]),
+        (str(index), ["h/b"]),  # as older clients keep it
+        (encode_cursor(Cursor(index, history % 7 + 1)), ["h/a", "h/b"]),
+    ):
+        source = EventSource(server, "h/", id)
+        event = source.next()
+        source.close()
+        assert [entry["key"] for entry in event["puts"]] == keys
+        assert event["whole"] == event.get("anew", False) == (len(keys) == 2)
+
+
+def test_a_watch_of_what_a_stopped_member_lacks_is_not_flooded(tmp_path, monkeypatch):
+    monkeypatch.setattr(watching, "_AGAIN_SECONDS", 3600.0)
+    with running(tmp_path, 1) as (server,):
+        eventually(lambda: server.raft.leader_id, "it leads")
+        server.raft.shutdown().result()
+        source = EventSource(server, "w/", "1000000")
+        while source.lines.readline() != b": still here\n":
+            pass
+        for _ in range(3):
+            assert ask(server, "GET", "/v1/health").status == 503
+        source.sock.settimeout(0.0)
+        with pytest.raises(BlockingIOError):  # nothing more has come
+            source.sock.recv(1)
+        source.close()
+
+
+def test_a_large_state_comes_in_pieces_of_which_only_the_last_can_be_resumed(server):
+    value = b"x" * 50_000
+    for number in range(5):
+        ask(server, "PUT", f"/v1/keys/pieces/{number}", value)
+    source = EventSource(server, "pieces/")
+    ids, events = [], []
+    while not events or events[-1]["more"]:
+        events.append(source.next())
+        ids.append(source.last_event_id)
+    source.close()
+    assert len(events) > 1
+    assert [event["whole"] for event in events] == [True, *[False] * (len(events) - 1)]
+    assert ids[:-1] == [""] * (len(events) - 1)
+    assert sum(len(event["puts"]) for event in events) == 5
+
+
+def test_watches_that_share_an_event_get_all_of_its_pieces(server):
+    sources, tables = [EventSource(server, "shared/") for _ in range(3)], [{}, {}, {}]
+    ask(server, "PUT", "/v1/keys/shared/a", b"0")
+    for source, table in zip(sources, tables, strict=True):
+        follow(source, table, ("shared/a", "0"))
+    # So many small keys take two pieces that are shorter together than one may be.
+    many = {f"shared/{number}": b"1" for number in range(1000)}
+    assert ask(server, "POST", "/v1/apply", commands.write(many)).status == 200
+    for source, table in zip(sources, tables, strict=True):
+        follow(source, table, ("shared/999", "1"))
+        assert len(table) == 1001
+        source.close()
+
+
+def test_many_who_need_the_whole_state_at_once_share_it(server, monkeypatch):
+    """After a restart all do, and each copy has an entry for every key."""
+    monkeypatch.setattr(watching, "_PAUSE_EACH_KEY", 0.1)
+    ask(server, "PUT", "/v1/keys/whole/a", b"0")
+    store, copies = server.fsm.fsm, []
+    read = store.changes
+
+    def changes(after, *rest):
+        found = read(after, *rest)
+        copies.extend([found] if found is not None and found.is_whole else [])
+        return found
+
+    monkeypatch.setattr(store, "changes", changes)
+    heard = []
+
+    async def watch(may_read):
+        async def send(message):
+            if b"data: " in message.get("body", b""):
+                heard.append(json.loads(message["body"].partition(b"data: ")[2])["puts"][0]["value"])
+                await may_read.wait()
+
+        app_of_all = {"type": "http", "method": "GET", "path": "/v1/watch", "query_string": b"prefix=whole/"}
+        await app(app_of_all | {"headers": []}, asyncio.Event().wait, send)
+
+    async def begin(count, may_read):
+        tasks = [asyncio.create_task(watch(may_read)) for _ in range(count)]
+        wanted = len(heard) + count
+        while len(heard) < wanted:
+            await asyncio.sleep(0.01)
+        return tasks
+
+    async def main():
+        may_read = asyncio.Event()
+        tasks = await begin(20, may_read)
+        await asyncio.to_thread(ask, server, "PUT", "/v1/keys/whole/a", b"1")
+        tasks += await begin(20, may_read)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+    app = App(server.raft, server.fsm, gateway=server._app.gateway)
+    asyncio.run(asyncio.wait_for(main(), PATIENCE))
+    assert heard == ["0"] * 20 + ["1"] * 20
+    assert len(copies) == 2
+
+
+@pytest.mark.parametrize("most_shared", [0, 1 << 20])
+def test_who_reads_the_whole_state_together_gets_all_of_it(server, monkeypatch, most_shared):
+    monkeypatch.setattr(watching, "_MOST_SHARED_BYTES", most_shared)
+    keys = {f"together/{most_shared}/{number}": bytes(20_000) for number in range(12)}
+    assert ask(server, "POST", "/v1/apply", commands.write(keys)).status == 200
+    sources = [EventSource(server, f"together/{most_shared}/") for _ in range(3)]
+    told = [[] for _ in sources]
+    while not all(events and not events[-1]["more"] for events in told):
+        for source, events in zip(sources, told, strict=True):
+            if not events or events[-1]["more"]:
+                events.append(source.next())
+    for source, events in zip(sources, told, strict=True):
+        source.close()
+        assert {entry["key"] for event in events for entry in event["puts"]} == {*keys}
+        assert source.last_event_id == sources[0].last_event_id != ""
+        assert len(events) > 1
+
+
+@pytest.mark.parametrize("hangs_up", [True, False])
+def test_a_stream_that_ends_cancels_nothing_around_it(server, hangs_up):
+    """The application may be mounted in another one, which has something to do afterwards."""
+    _, session, _ = unpack(ask(server, "POST", "/v1/sessions?ttl=60").body)
+    begun = asyncio.Event()
+
+    async def receive():
+        await begun.wait()
+        if not hangs_up:
+            await asyncio.Event().wait()
+        return {"type": "http.disconnect"}
+
+    async def send(message):
+        if message.get("body") and not begun.is_set():
+            begun.set()
+            if not hangs_up:
+                await asyncio.to_thread(ask, server, "DELETE", f"/v1/sessions/{session}")
+
+    async def main():
+        app = App(server.raft, server.fsm, gateway=server._app.gateway)
+        await app(
+            {"type": "http", "method": "GET", "path": f"/v1/sessions/{session}/news", "headers": []},
+            receive,
+            send,
+        )
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        return asyncio.current_task().cancelling()
+
+    assert asyncio.run(asyncio.wait_for(main(), PATIENCE)) == 0
+
+
+# ── many at once ──
+
+
+def test_more_watches_and_connections_than_there_is_room_for_are_told_to_go_elsewhere(server, monkeypatch):
+    monkeypatch.setattr(watching, "MOST_WATCHES", 30)
+    monkeypatch.setattr(protocol, "MOST_CONNECTIONS", 60)
+    sources = [EventSource(server, "many/") for _ in range(30)]
+    try:
+        for source in sources:
+            source.next()
+        assert ask(server, "GET", "/v1/watch").status == 503
+        ask(server, "PUT", "/v1/keys/many/a", b"1")
+        for source in sources:
+            assert [entry["value"] for entry in source.next()["puts"]] == ["1"]
+        host, port = server.clients.rsplit(":", 1)
+        idle = [socket.create_connection((host, int(port)), timeout=PATIENCE) for _ in range(40)]
+        refused = ask(server, "GET", "/v1/keys")
+        assert (refused.status, refused.headers["connection"]) == (503, "close")
+        for one in idle:
+            one.close()
+        eventually(lambda: ask(server, "GET", "/v1/keys").status == 200, "there is room again")
+    finally:
+        for source in sources:
+            source.close()
+
+
+def test_clients_leave_the_server_files_to_open(server, monkeypatch):
+    """Without any it accepts nobody, and says so to nobody."""
+    monkeypatch.setattr(resource, "getrlimit", lambda what: (8, 8))
+    refused = ask(server, "GET", "/v1/keys")
+    assert (refused.status, refused.headers["connection"]) == (503, "close")
+    monkeypatch.undo()
+    assert ask(server, "GET", "/v1/keys").status == 200
+
+
+def test_a_crowd_that_asks_how_the_cluster_is_makes_nobody_seem_ill(servers, server):
+    """Members take few questions at a time; and all clients ask at once when a member has come or gone."""
+
+    async def main():
+        return await asyncio.gather(*(_everybody(server._app.gateway) for _ in range(100)))
+
+    for members in asyncio.run(asyncio.wait_for(main(), PATIENCE)):
+        assert [one.get("clients") for one in members] == [one.clients for one in servers]
+
+
+def test_who_reads_nothing_is_cut_off(server, monkeypatch):
+    monkeypatch.setattr(protocol, "_STALLED_SECONDS", 0.1)
+    ask(server, "PUT", "/v1/keys/slow", bytes(900_000))
+    host, port = server.clients.rsplit(":", 1)
+    with socket.socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        sock.settimeout(PATIENCE)
+        sock.connect((host, int(port)))
+        request = b"GET /v1/keys/slow HTTP/1.1\r\nHost: localhost\r\n\r\n"
+        sock.sendall(request * 20)
+        eventually(
+            lambda: sock.getsockname() in {one.client for one in open_connections(server)}, "it is there"
+        )
+        name = sock.getsockname()
+        eventually(lambda: name not in {one.client for one in open_connections(server)}, "it is cut off")
+
+
+@pytest.mark.parametrize(
+    ("request_line", "answer", "late"),
+    [("GET /v1/keys", b" 200 ", b"\r\n"), ("PUT /v1/nothing", b" 404 ", b"the body")],
+    ids=["an empty line", "a body that was refused"],
+)
+def test_who_says_nothing_more_is_cut_off_whatever_came_last(server, monkeypatch, request_line, answer, late):
+    """His machine may be gone without a word, and nobody would ever notice."""
+    monkeypatch.setattr(server._http.config, "timeout_keep_alive", 0.2)
+    host, port = server.clients.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+        length = len(late) if request_line.startswith("PUT") else 0
+        sock.sendall(
+            f"{request_line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n".encode()
+        )
+        assert answer in whole_answer(sock)
+        with suppress(ConnectionError):  # on a slow machine it was cut off before
+            sock.sendall(late)
+            while sock.recv(65536):
+                pass
+
+
+def open_connections(server):
+    return list(server._http.server_state.connections)
+
+
+def test_answers_leave_at_once(server):
+    """A body that waits for the headers' acknowledgement comes 40 ms late."""
+    host, port = server.clients.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), PATIENCE):
+        eventually(lambda: server._http.server_state.connections, "it is accepted")
+        for connection in [*server._http.server_state.connections]:
+            accepted = connection.transport.get_extra_info("socket")
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)

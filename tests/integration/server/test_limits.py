@@ -1,0 +1,55 @@
+"""More than a server takes is refused at once, and nothing of it was done."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from threading import Event
+
+from pyraft import Store
+from pyraft.server import Server
+from tests.support.clusters import PATIENCE, config, eventually
+from tests.support.http_clusters import ask
+from tests.support.ports import free_ports
+from tests.support.threads import in_thread
+
+
+class Stuck(Store):
+    """Takes commands once it is let go."""
+
+    def __init__(self):
+        super().__init__()
+        self.may_go_on = Event()
+
+    def apply_batch(self, logs):
+        self.may_go_on.wait(PATIENCE)
+        return super().apply_batch(logs)
+
+
+def test_who_comes_when_the_queue_is_full_hears_so_at_once(tmp_path):
+    store, members = Stuck(), {"n1": f"127.0.0.1:{free_ports(1)[0]}"}
+    few = replace(config(1.0), max_proposals=1, max_uncommitted_entries=1)
+    with Server(
+        tmp_path,
+        id="n1",
+        address=members["n1"],
+        clients="127.0.0.1:0",
+        bootstrap=members,
+        fsm=store,
+        config=few,
+    ) as server:
+        eventually(lambda: server.raft.leader_id, "it leads")
+        answers = []
+
+        def put(number):
+            answer = ask(server, "PUT", f"/v1/keys/{number}?timeout={PATIENCE:g}", b"")
+            answers.append((answer.status, answer.headers["retry-after"]))
+
+        waiting = [in_thread(lambda number=number: put(number)) for number in range(6)]
+        eventually(lambda: answers, "one is refused while the others wait")
+        assert {*answers} == {(503, "1")}
+        store.may_go_on.set()
+        for joined in waiting:
+            assert joined() is None
+        done = [status for status, _ in answers if status == 204]
+        assert 0 < len(done) < 6
+        assert len(store.page().entries) == len(done)

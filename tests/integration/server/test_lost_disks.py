@@ -1,0 +1,61 @@
+"""A member that joined, and lost its disk: its line, with --join, is the same as before."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+from pyraft.server import Server
+from tests.support.clusters import config, eventually
+from tests.support.http_clusters import ask
+from tests.support.ports import free_ports
+
+
+def test_who_has_forgotten_what_it_acknowledged_helps_nobody_to_lead_without_it(tmp_path):
+    """Two of three have a write.  One of them is down, and the other one comes back with an empty disk."""
+    ids = ("n1", "n2", "n3")
+    members = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(3), strict=True)}
+    usual = {"clients": "127.0.0.1:0", "config": config(0.3)}
+    with ExitStack() as stack:
+
+        def start(id, home=None, **more):
+            more = more or {"bootstrap": members}
+            return stack.enter_context(
+                Server(tmp_path / (home or id), id=id, address=members[id], **usual, **more)
+            )
+
+        servers = {id: start(id) for id in ids}
+        leader = servers["n1"].raft.wait_for_leader(30).id
+        wiped, away = (id for id in ids if id != leader)
+        eventually(lambda: servers[away].raft.leader_id, "it knows its cluster")
+        servers[away].stop()
+        assert ask(servers[leader], "PUT", "/v1/keys/a", b"acknowledged").status == 204
+        servers[leader].stop()
+        servers[wiped].stop()
+
+        other = start(away)
+        start(wiped, "new disk", join=members[away])
+
+        def has_been_answered():
+            return other.raft.state.name == "LEADER" or "votes for nobody" in str(
+                other.raft.status().problems
+            )
+
+        eventually(has_been_answered, "it stands for election")
+        again = start(leader)
+        eventually(lambda: ask(again, "GET", "/v1/ready").status == 200, "somebody leads")
+        assert ask(again, "GET", "/v1/keys/a").body == b"acknowledged"
+
+
+def test_the_only_other_voter_has_everything_and_leads_again(tmp_path):
+    ids = ("n1", "n2")
+    members = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(2), strict=True)}
+    usual = {"clients": "127.0.0.1:0", "config": config(0.3)}
+    with Server(tmp_path / "n1", id="n1", address=members["n1"], bootstrap=members, **usual) as first:
+        with Server(tmp_path / "n2", id="n2", address=members["n2"], bootstrap=members, **usual):
+            first.raft.wait_for_leader(30)
+            assert ask(first, "PUT", "/v1/keys/a", b"acknowledged").status == 204
+        eventually(lambda: first.raft.leader_id is None, "it cannot lead alone")
+        join = {"join": members["n1"], **usual}
+        with Server(tmp_path / "new disk", id="n2", address=members["n2"], **join) as second:
+            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it is back")
+            assert ask(second, "GET", "/v1/keys/a").body == b"acknowledged"

@@ -1,0 +1,133 @@
+"""``/metrics`` and the collector, and that dashboard and alerts ask for nothing that does not exist."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+from pathlib import Path
+
+import pytest
+from prometheus_client import REGISTRY, CollectorRegistry
+from prometheus_client.parser import text_string_to_metric_families as parsed
+
+from pyraft.metrics import HISTOGRAM, METRICS, STATUS_METRICS, collector, quantile
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.server.http.metrics import SERVER_METRICS, Requests
+from pyraft.store import commands
+from pyraft.store.codec import pack, unpack
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask, running
+
+DOCS = Path(__file__).parents[3] / "docs"
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("servers"), size=2) as servers:
+        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        yield servers
+
+
+def samples(server):
+    answer = ask(server, "GET", "/metrics")
+    assert answer.status == 200
+    assert answer.headers["content-type"].startswith("text/plain")
+    return [sample for family in parsed(answer.body.decode()) for sample in family.samples]
+
+
+def value(found, name, **labels):
+    (sample,) = [one for one in found if one.name == name and labels.items() <= one.labels.items()]
+    return sample.value
+
+
+def exported():
+    """Every name that a query may use."""
+    for metric in (*METRICS, *STATUS_METRICS, *SERVER_METRICS):
+        ends = ("_bucket", "_sum", "_count") if metric.kind == HISTOGRAM else ("",)
+        yield from (f"pyraft_{metric.name}{end}" for end in ends)
+
+
+def test_prometheus_reads_every_name_of_the_tables(servers):
+    leader = next(one for one in servers if one.raft.leader_id == one.raft.status().id)
+    ask(leader, "PUT", "/v1/keys/a%20b", b"12")
+    ask(leader, "GET", "/v1/keys/none")
+    found = samples(leader)
+    assert {sample.name for sample in found} == set(exported())
+    assert {sample.labels["server"] for sample in found} == {leader.raft.status().id}
+    assert value(found, "pyraft_is_leader") == 1
+    assert value(found, "pyraft_keys") == 1
+    assert value(found, "pyraft_requests_total", route="/v1/keys/*", code="204") == 1
+    assert value(found, "pyraft_requests_total", route="/v1/keys/*", code="404") == 1
+    assert value(found, "pyraft_request_seconds_count", route="/v1/keys/*") == 2
+    (peer,) = [one.raft.status().id for one in servers if one is not leader]
+    eventually(lambda: value(samples(leader), "pyraft_peer_behind_entries", peer=peer) == 0, "it has all")
+
+
+def test_what_clients_had_to_repeat_or_lost_is_counted(servers):
+    server = servers[0]
+    before = samples(server)
+
+    def grown(name, **labels):
+        return value(samples(server), name, **labels) - value(before, name, **labels)
+
+    _, session, _ = unpack(ask(server, "POST", "/v1/sessions?ttl=60").body)
+    lock = [pack([1, 1, 1, [commands.take("door", 1, b"me"), commands.take("door", 1, b"me, too")]])]
+    for body in (*lock, *lock):
+        assert ask(server, "POST", f"/v1/sessions/{session}", body).status == 200
+    eventually(lambda: grown("pyraft_commands_repeated_total") == 2, "it has applied them")
+    assert [grown(f"pyraft_{name}") for name in ("sessions", "loans", "waiting_for_loans")] == [1, 1, 1]
+    assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 204
+    assert ask(server, "POST", "/v1/sessions?ttl=0.1").status == 200
+    assert ask(server, "PUT", "/v1/keys/soon%20gone?ttl=0.1", b"1").status == 204
+    for why in ("client", "silence", "ttl"):
+        eventually(lambda why=why: grown("pyraft_sessions_ended_total", why=why) == 1, f"{why} ended one")
+
+    host, port = server.clients.rsplit(":", 1)
+    with socket.create_connection((host, int(port)), timeout=PATIENCE) as watch:
+        watch.sendall(b"GET /v1/watch?after=4711 HTTP/1.1\r\nHost: localhost\r\n\r\n")  # of another cluster
+        eventually(lambda: grown("pyraft_watches_restarted_total") == 1, "it got all anew")
+        assert grown("pyraft_watchers") == 1
+    eventually(lambda: grown("pyraft_watchers") == 0, "it is gone")
+
+
+def test_a_histogram_is_the_same_in_both_places(servers):
+    registry = CollectorRegistry()
+    registry.register(collector(*(server.raft for server in servers)))
+    for server in servers:
+        id, numbers = server.raft.status().id, server.raft.metrics()
+        name = "log_write_seconds"
+        upto = registry.get_sample_value(f"pyraft_{name}_bucket", {"server": id, "le": "50"})
+        assert upto == numbers[f"{name}_le_50"] > 0
+        assert quantile(numbers, name, 0.5) is not None
+    with pytest.raises(ValueError, match="Duplicated"):  # Prometheus would refuse the text
+        registry.register(collector(servers[0].raft))
+    assert not [family for family in REGISTRY.collect() if family.name.startswith("pyraft")]
+
+
+def test_requests_are_counted_while_others_read_the_numbers():
+    """Clients in the server's own process have loops of their own, on their threads."""
+    requests = Requests(ThreadRuntime().lock())
+
+    class Code(int):
+        def __str__(self):
+            requests.add("/v1/read", 200, 0.1)
+            return super().__str__()
+
+    for route in ("/v1/keys/*", "/v1/watch"):
+        requests.add(route, Code(404), 0.1)
+    counts, *_ = requests.families("n1")
+    assert [sample.value for sample in counts.samples] == [1, 1]
+
+
+def queries():
+    board = json.loads((DOCS / "grafana.json").read_text(encoding="utf-8"))
+    yield from (target["expr"] for panel in board["panels"] for target in panel["targets"])
+    yield from (one["query"] for one in board["templating"]["list"])
+    yield from re.findall(r"expr: (.+)", (DOCS / "alerts.yml").read_text(encoding="utf-8"))
+
+
+def test_dashboard_and_alerts_ask_for_what_there_is():
+    asked = {name for query in queries() for name in re.findall(r"\bpyraft_\w+", query)}
+    assert len(asked) > 15
+    assert asked <= set(exported())

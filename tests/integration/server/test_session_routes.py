@@ -1,0 +1,329 @@
+"""What a client with a session sends over HTTP, to any member."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from http.client import HTTPConnection
+from math import inf
+from threading import Event
+
+import pytest
+
+from pyraft import FSM, Replicated, command, query
+from pyraft.server import Rights
+from pyraft.server.http.messages import Budget
+from pyraft.store import commands, encode_call, extensions, read_answer
+from pyraft.store.codec import pack, unpack
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask, running
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("servers")) as servers:
+        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        yield servers
+
+
+@pytest.fixture(params=["leader", "follower"])
+def server(servers, request):
+    leads = [server for server in servers if server.raft.leader_id == server.raft.status().id]
+    return leads[0] if request.param == "leader" else next(one for one in servers if one not in leads)
+
+
+def open_session(server, ttl=30):
+    answer = ask(server, "POST", f"/v1/sessions?ttl={ttl}")
+    assert answer.status == 200
+    version, session, most = unpack(answer.body)
+    assert (version, most > 1_000_000) == (1, True)
+    return session
+
+
+def do(server, session, number, below, *several):
+    return ask(server, "POST", f"/v1/sessions/{session}", pack([1, number, below, several]))
+
+
+def values(answer):
+    assert answer.status == 200, answer.body
+    _, index, answers = unpack(answer.body)
+    assert index > 0
+    return [read_answer(one) for one in answers]
+
+
+def read(server, *reads, max_age=0.0, seen=0):
+    return values(ask(server, "POST", "/v1/read", pack([1, max_age, seen, reads])))
+
+
+def test_commands_count_once_and_keep_their_order(server):
+    session = open_session(server)
+    key = f"n{session}"
+    for _ in range(3):
+        assert values(do(server, session, 1, 1, commands.add(key), commands.add(key))) == [1, 2]
+    assert do(server, session, 4, 3, commands.add(key)).status == 503  # 3 is missing
+    assert values(do(server, session, 3, 3, commands.add(key))) == [3]
+    assert values(ask(server, "POST", f"/v1/sessions/{session}")) == []
+    assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 204
+    assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 410
+    assert ask(server, "POST", f"/v1/sessions/{session}").status == 410
+    assert do(server, session, 4, 4, commands.add(key)).status == 410
+    assert read(server, ["get", key])[0][0] == b"3"
+
+
+def test_an_answer_for_which_there_is_no_memory_is_not_taken_for_a_refusal(server, monkeypatch):
+    ask(server, "DELETE", "/v1/keys/budget")
+    session = open_session(server)
+    assert do(server, session, 1, 1, commands.stock("budget", bytes(100_000))).status == 200
+    order = pack([1, 2, 2, [commands.take("budget")]])
+    monkeypatch.setattr(server._app, "_budget", Budget(1000))  # others have the rest
+    assert ask(server, "POST", "/v1/keys/budget?add=5").body == b"5\n"
+    assert ask(server, "POST", f"/v1/sessions/{session}", order).status == 504
+    monkeypatch.undo()
+    assert len(values(do(server, session, 2, 2, commands.take("budget")))[0][2]) == 100_000
+
+
+def test_everybody_says_where_the_leader_is(servers, server):
+    leader = next(one for one in servers if one.raft.status().id == one.raft.leader_id)
+    eventually(
+        lambda: ask(server, "POST", "/v1/sessions/1").headers["pyraft-leader"] == leader.clients,
+        "it knows where the leader's clients go",
+    )
+
+
+def test_many_reads_at_once(server):
+    session = open_session(server)
+    name = f"r{session}"
+    puts = [commands.write({f"{name}/{n}": b"%d" % n}) for n in range(3)]
+    one, two, three = values(do(server, session, 1, 1, *puts))
+    ticket, token, _, _ = values(do(server, session, 4, 4, commands.take(name, 1, b"me")))[0]
+    assert read(
+        server,
+        ["get", f"{name}/1"],
+        ["get", "no such key"],
+        ["list", f"{name}/", f"{name}/0", 1],
+        ["holders", name],
+        ["loans", session],
+        seen=token,
+        max_age=inf,
+    ) == [
+        [b"1", two],
+        None,
+        [[[f"{name}/1", b"1", two]], True],
+        [[b"me", token]],
+        [[name, ticket, token, b"", 1]],
+    ]
+    assert one < two < three
+    answer = ask(server, "POST", "/v1/read", pack([1, 0.0, 0, [["get", 5], ["get", f"{name}/2"]]]))
+    _, _, (bad, good) = unpack(answer.body)
+    assert read_answer(good) == [b"2", three]
+    with pytest.raises(Exception, match="no read that this member knows"):
+        read_answer(bad)
+
+
+def test_loans_are_told_to_their_client_only(server):
+    session = open_session(server, 30.000001)
+    take = commands.take(f"loans{session}", 1)
+    first, second = [ticket for ticket, *_ in values(do(server, session, 1, 1, take, take))]
+    (loan,) = read(server, ["loans", session])[0]
+    assert loan[1] == first
+    for ttl, tickets, found in (
+        (30.000001, [first, second], [loan]),
+        (30.000001, [second], []),
+        (30.000002, [first], []),
+    ):
+        assert read(server, ["loans", session, ttl, tickets]) == [found]
+
+
+def test_a_value_too_large_for_one_answer_comes_alone(server):
+    session = open_session(server)
+    values(do(server, session, 1, 1, commands.write({"large": bytes(3_000_000)})))
+    assert [len(value) for value, _ in read(server, *[["get", "large"]] * 3)] == [3_000_000]
+    assert ask(server, "DELETE", "/v1/keys/large").status == 204
+
+
+def events(server, session):
+    host, port = server.clients.rsplit(":", 1)
+    connection = HTTPConnection(host, int(port), timeout=PATIENCE)
+    try:
+        connection.request("GET", f"/v1/sessions/{session}/news")
+        response = connection.getresponse()
+        assert response.status == 200
+        while line := response.readline():
+            if line.startswith(b"data: "):
+                yield json.loads(line[6:])
+    finally:
+        connection.close()
+
+
+def test_news_of_what_is_lent(server):
+    first, second = open_session(server), open_session(server)
+    name = f"news{first}"
+    ((held, _, _, _),) = values(do(server, first, 1, 1, commands.take(name)))
+    values(do(server, second, 1, 1, commands.stock(name, b"job")))
+    told = events(server, first)
+    loans = []
+    while not loans:
+        loans = next(told)["loans"]
+    assert [(loan["shelf"], loan["ticket"], b64decode(loan["item"]), loan["attempt"]) for loan in loans] == [
+        (name, held, b"job", 1)
+    ]
+    waits = events(server, second)
+    assert next(waits) == {"whole": True, "loans": []}
+    values(do(server, second, 2, 2, commands.take(name)))
+    assert ask(server, "DELETE", f"/v1/sessions/{first}").status == 204
+    assert next(told) == {"ended": True}
+    assert list(told) == []
+    (loan,) = next(waits)["loans"]
+    assert (loan["shelf"], loan["attempt"]) == (name, 2)
+    waits.close()
+    assert ask(server, "GET", f"/v1/sessions/{first}/news").status == 410
+
+
+def test_a_session_of_the_same_id_in_another_cluster_is_not_this_one(server):
+    ours, theirs = 30.0000001, 30.0000002
+    session = open_session(server, ours)
+    write = commands.add(f"other{session}")
+
+    def write_with(ttl):
+        return ask(server, "POST", f"/v1/sessions/{session}", pack([1, 1, 1, [write], ttl]))
+
+    assert write_with(theirs).status == 410
+    assert ask(server, "POST", f"/v1/sessions/{session}", pack([1, 1, 1, [], theirs])).status == 410
+    assert ask(server, "GET", f"/v1/sessions/{session}/news?ttl={theirs}").status == 410
+    assert ask(server, "DELETE", f"/v1/sessions/{session}?ttl={theirs}").status == 410
+    assert values(write_with(ours)) == [1]
+    assert ask(server, "DELETE", f"/v1/sessions/{session}?ttl={ours}").status == 204
+
+
+def test_what_can_never_be_applied_is_named_and_nothing_else_is(server):
+    session = open_session(server)
+    answer = do(server, session, 1, 1, commands.add("never"), b"rubbish", commands.add("never"))
+    assert (answer.status, answer.json["number"]) == (400, 2)
+    assert read(server, ["get", "never"]) == [None]
+
+
+@pytest.mark.parametrize(
+    ("status", "method", "path", "body"),
+    [
+        (400, "POST", "/v1/sessions?ttl=0", b""),
+        (400, "POST", "/v1/sessions?ttl=nan", b""),
+        (400, "POST", "/v1/sessions?ttl=1e9", b""),
+        (404, "POST", "/v1/sessions/x", b""),
+        (404, "POST", f"/v1/sessions/{1 << 63}", b""),
+        (404, "POST", "/v1/sessions/1/2", b""),
+        (405, "GET", "/v1/sessions//news", b""),
+        (405, "GET", "/v1/sessions/1", b""),
+        (410, "POST", "/v1/sessions/999999", b""),
+        (410, "GET", "/v1/sessions/999999/news", b""),
+        (400, "POST", "/v1/sessions/1", b"x"),
+        (400, "POST", "/v1/sessions/1", pack([1, 0, 0, [b""]])),
+        (400, "POST", "/v1/sessions/1", pack([1, 1, 2, [b""]])),
+        (400, "POST", "/v1/sessions/1", pack([1, -1, -1, []])),
+        (400, "POST", "/v1/sessions/1", pack([1, 1, 1, ["text"]])),
+        (400, "POST", "/v1/sessions/1", pack([1, 1, 1, [[b"", -1.0]]])),
+        (413, "POST", "/v1/sessions/1", pack([1, 1, 1, [b""] * 1025])),
+        (413, "POST", "/v1/sessions/1", pack([1, 1, 1, [bytes(600_000)] * 2])),
+        (400, "POST", "/v1/read", b""),
+        (400, "POST", "/v1/read", pack([1, 0.0, 0, []])),
+        (400, "POST", "/v1/read", pack([1, -1.0, 0, [["get", "a"]]])),
+        (400, "POST", "/v1/read", pack([1, 0.0, 0, "text"])),
+        (413, "POST", "/v1/read", pack([1, 0.0, 0, [0] * 1025])),
+        (400, "PUT", "/v1/keys/a?ttl=0", b""),
+        (400, "PUT", "/v1/keys/a?ttl=-5", b""),
+    ],
+)
+def test_bad_requests(server, status, method, path, body):
+    answer = ask(server, method, path, body)
+    assert (answer.status, bool(answer.json["error"])) == (status, True)
+
+
+def test_a_key_with_a_ttl_goes_by_itself(server):
+    assert ask(server, "PUT", "/v1/keys/short?ttl=0.3", b"1").status == 204
+    assert ask(server, "PUT", "/v1/keys/long?ttl=60", b"1").status == 204
+    eventually(lambda: ask(server, "GET", "/v1/keys/short").status == 404, "its time is over")
+    assert ask(server, "GET", "/v1/keys/long").status == 200
+
+
+class Accounts(Replicated):
+    def __init__(self):
+        self.balance = {}
+
+    @command
+    def deposit(self, name: str, amount: int) -> int:
+        if amount <= 0:
+            raise ValueError("nothing to deposit")
+        self.balance[name] = self.balance.get(name, 0) + amount
+        return self.balance[name]
+
+    @query
+    def total(self) -> int:
+        return sum(self.balance.values())
+
+
+def test_commands_and_queries_of_a_class_of_ones_own(tmp_path):
+    with running(tmp_path, size=1, fsm=Accounts()) as (server,):
+        eventually(lambda: server.raft.leader_id, "it leads")
+        session = open_session(server)
+        deposit = encode_call(Accounts.deposit, "ann", 5)
+        assert values(do(server, session, 1, 1, deposit, deposit)) == [5, 10]
+        assert values(do(server, session, 2, 2, deposit)) == [10]
+        assert read(server, ["query", encode_call(Accounts.total)]) == [10]
+        assert do(server, session, 3, 3, pack([1, "steal", []])).json["number"] == 3
+        assert ask(server, "GET", f"/v1/sessions/{session}/news").status == 501
+
+
+class Stuck(FSM):
+    """Takes commands once it is let go."""
+
+    def __init__(self):
+        self.may_go_on = Event()
+
+    def apply(self, log):
+        self.may_go_on.wait(PATIENCE)
+        return len(log.data)
+
+    def snapshot(self):
+        return b""
+
+    def restore(self, source):
+        pass
+
+
+def test_a_command_that_takes_too_long_is_unknown_and_its_answer_comes_later(tmp_path):
+    fsm = Stuck()
+    with running(tmp_path, size=1, fsm=fsm) as (server,):
+        eventually(lambda: server.raft.leader_id, "it leads")
+        session = open_session(server)
+        command = pack([1, 1, 1, [b"four"]])
+        assert ask(server, "POST", f"/v1/sessions/{session}?timeout=0.1", command).status == 504
+        assert ask(server, "POST", "/v1/apply?timeout=0.1", b"x").status == 504
+        too_many = pack([1, 2, 1, [b""] * 1024])  # with the one that is under way
+        assert ask(server, "POST", f"/v1/sessions/{session}?timeout=1", too_many).status == 503
+        fsm.may_go_on.set()
+        assert values(ask(server, "POST", f"/v1/sessions/{session}", command)) == [4]
+
+
+def test_who_may_only_read_gets_no_session(tmp_path):
+    import hashlib
+
+    digests = [(right, right, hashlib.sha256(right.encode()).hexdigest()) for right in ("read", "write")]
+    with running(tmp_path, size=1, rights=Rights(digests)) as (server,):
+        eventually(lambda: server.raft.leader_id, "it leads")
+        reads = pack([1, 0.0, 0, [["get", "a"]]])
+        for right, allowed in (("read", 403), ("write", 200)):
+            asked = {"Authorization": f"Bearer {right}"}
+            assert ask(server, "POST", "/v1/sessions", **asked).status == allowed
+            assert ask(server, "POST", "/v1/read", reads, **asked).status == 200
+        assert ask(server, "POST", "/v1/sessions").status == 401
+
+
+def test_too_many_sessions_are_refused(tmp_path):
+    with running(tmp_path, size=1) as (server,):
+        eventually(lambda: server.raft.leader_id, "it leads")
+        from pyraft import Log
+
+        server.raft.apply_log(Log(extensions=extensions.set_limit("sessions", 1))).result(PATIENCE)
+        session = open_session(server)
+        assert ask(server, "POST", "/v1/sessions").status == 507
+        assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 204
+        open_session(server)

@@ -1,0 +1,173 @@
+"""While the leader's state machine tries a backup that is then refused, no client is answered from that backup."""
+
+from __future__ import annotations
+
+import io
+import json
+from contextlib import closing
+from dataclasses import replace
+from http.client import HTTPConnection
+from threading import Event
+
+import pytest
+
+from pyraft import Log, RaftFuture, ReadTimeoutError, SnapshotFailedError
+from pyraft.client import Client
+from pyraft.server import Gateway
+from pyraft.server.gateway.session_expiry import Keeper, _Ready
+from pyraft.server.http.watch import Contact
+from pyraft.store import Sessions, Store, commands
+from tests.support.clusters import PATIENCE, eventually
+from tests.support.http_clusters import ask, running
+from tests.support.threads import in_thread
+
+
+class Trial:
+    """A server whose key was "old" at the time of its backup, and is "new"."""
+
+    def __init__(self, server):
+        self.server, self.has_it, self.may_go_on = server, Event(), Event()
+        ask(server, "PUT", "/v1/keys/k", b"old")
+        taken = server.raft.snapshot()
+        self._meta = taken.result(PATIENCE)
+        with taken.open() as source:
+            self._state = source.read()
+        assert ask(server, "PUT", "/v1/keys/k", b"new").status == 204
+
+    def take_a_later_backup(self):
+        """One of a cluster that has come further."""
+        other, sink = Store(), io.BytesIO()
+        other.apply_batch([Log(1000, 1, data=commands.write({"k": b"foreign"}))])
+        other.snapshot().persist(sink)
+        self._state = sink.getvalue()
+        self._meta = replace(self._meta, index=1000, size=len(self._state))
+
+    def begin(self):
+        self._restored = self.server.raft.restore(self._meta, io.BytesIO(self._state))
+        assert self.has_it.wait(PATIENCE)
+
+    def end(self):
+        self.may_go_on.set()
+        assert isinstance(self._restored.exception(PATIENCE), SnapshotFailedError)
+
+
+@pytest.fixture
+def trial(tmp_path, monkeypatch):
+    restore = Sessions.restore
+
+    def refuse_the_first(sessions, source):
+        restore(sessions, source)
+        if not trial.has_it.is_set():
+            trial.has_it.set()
+            trial.may_go_on.wait(PATIENCE)
+            raise ValueError("not this one")
+
+    monkeypatch.setattr(Sessions, "restore", refuse_the_first)
+    with running(tmp_path, size=1) as (server,):
+        trial = Trial(server)
+        yield trial
+        trial.may_go_on.set()
+
+
+def by_its_key(server):
+    return ask(server, "GET", "/v1/keys/k").body.decode()
+
+
+def in_a_list(server):
+    return ask(server, "GET", "/v1/keys").json["keys"][0]["value"]
+
+
+def by_a_client(server):
+    with Client(server.clients) as client:
+        return client.get("k").result(PATIENCE).value.decode()
+
+
+@pytest.mark.parametrize("read", [by_its_key, in_a_list, by_a_client])
+def test_a_read_that_it_overtakes_is_made_again(trial, read, monkeypatch):
+    refresh = Gateway.refresh
+
+    def overtaken(gateway, max_age=0.0, timeout=10.0, *seen):
+        if trial.has_it.is_set():
+            trial.may_go_on.set()
+        fresh = refresh(gateway, max_age, timeout, *seen)
+        if not trial.has_it.is_set():
+            eventually(fresh.done, "it is confirmed")
+            trial.begin()
+        return fresh
+
+    monkeypatch.setattr(Gateway, "refresh", overtaken)
+
+    assert read(trial.server) == "new"
+    trial.end()
+
+
+def test_a_read_whose_time_is_over_meanwhile_says_so(trial, monkeypatch):
+    fresh = trial.server._app.gateway.refresh()
+    fresh.result(PATIENCE)
+    monkeypatch.setattr(Gateway, "refresh", lambda *_: fresh)
+    monkeypatch.setattr(Gateway, "epoch", property(lambda _: object()))
+
+    answer = ask(trial.server, "GET", "/v1/keys/k?timeout=0.01")
+
+    assert answer.status == 503 and b"replaced" in answer.body
+
+
+def test_what_was_confirmed_of_the_state_before_it_does_not_count_for_it(trial):
+    trial.server._app.gateway.refresh().result(PATIENCE)
+    trial.begin()
+
+    with pytest.raises(ReadTimeoutError):
+        trial.server._app.gateway.refresh(max_age=3600.0, timeout=0.01).result(PATIENCE)
+
+
+def test_a_session_that_it_lacks_is_not_said_to_be_over(trial, monkeypatch):
+    gateway, judged, is_alive = trial.server._app.gateway, Event(), Keeper.is_alive
+    session = gateway.open_session(3600.0).result(PATIENCE).id
+    gateway.do(session).result(PATIENCE)
+
+    def watched(*arguments):
+        verdict = is_alive(*arguments)
+        judged.set()
+        return verdict
+
+    monkeypatch.setattr(Keeper, "is_alive", watched)
+    trial.begin()
+    heard = gateway.do(session, timeout=PATIENCE)
+    assert judged.wait(PATIENCE)
+    trial.end()
+
+    assert heard.exception(PATIENCE) is None
+
+
+def test_an_end_that_is_under_way_is_not_forgotten_when_the_trial_takes_long(trial):
+    gateway = trial.server._app.gateway
+    session, keeper = gateway.open_session(3600.0).result(PATIENCE).id, gateway._sessions._keeper
+    gateway.do(session).result(PATIENCE)
+    keeper._ending.add(session)
+    late = RaftFuture(keeper._runtime)
+    late.try_set_exception(ReadTimeoutError("the state machine is busy"))
+
+    keeper._begin(_Ready(keeper._term, gateway.epoch, late))
+
+    assert keeper._ending == {session}
+
+
+def test_a_watch_is_told_nothing_of_it(trial, monkeypatch):
+    """Its client would resume from the backup's index, and keep the backup's keys for good."""
+    trial.take_a_later_backup()
+    told, has_all, asks = [], Contact.has_all, Event()
+    monkeypatch.setattr(Contact, "has_all", lambda contact: (asks.set(), has_all(contact))[1])
+    host, port = trial.server.clients.rsplit(":", 1)
+    with closing(HTTPConnection(host, int(port), timeout=PATIENCE)) as connection:
+        connection.request("GET", "/v1/watch")
+        events = (json.loads(line[5:]) for line in connection.getresponse() if line.startswith(b"data:"))
+        assert next(events)["puts"][0]["value"] == "new"
+        heard = in_thread(lambda: told.append(next(events)))
+
+        asks.clear()
+        trial.begin()
+        eventually(lambda: told or asks.is_set(), "the watch has seen the backup")
+        trial.end()
+
+        assert heard() is None
+    assert told[0]["whole"] and told[0]["puts"][0]["value"] == "new"

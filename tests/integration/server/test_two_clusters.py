@@ -1,0 +1,63 @@
+"""Two clusters whose members have the same names, and a command that reaches members of both."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft.cli import main
+from tests.support.clusters import eventually
+from tests.support.http_clusters import ask, running
+
+
+@pytest.fixture
+def clusters(tmp_path):
+    """Production, with n1 and n2, and staging, with another n1.  Both n1 lead."""
+    with (
+        running(tmp_path / "production", size=2) as production,
+        running(tmp_path / "staging", size=1) as staging,
+    ):
+        for servers, name in ((production, "production"), (staging, "staging")):
+            eventually(lambda servers=servers: all(one.raft.leader_id for one in servers), "somebody leads")
+            assert ask(servers[0], "POST", "/v1/members/n1/lead").status == 204
+            eventually(lambda servers=servers: {one.raft.leader_id for one in servers} == {"n1"}, "n1 leads")
+            assert ask(servers[0], "PUT", "/v1/keys/who", name.encode()).status == 204
+        yield production, staging
+
+
+@pytest.fixture
+def restore(clusters, tmp_path, capsys):
+    """What restores a backup of production, and returns the error's text."""
+    file = str(tmp_path / "now.backup")
+    assert main(["backup", file, "--servers", clusters[0][0].clients]) == 0
+
+    def restore(*servers, code):
+        assert main(["restore", file, "--yes", "--servers", ",".join(servers)]) == code
+        return capsys.readouterr().err
+
+    return restore
+
+
+def value_in(cluster):
+    return ask(cluster[0], "GET", "/v1/keys/who").body
+
+
+def test_a_restore_replaces_no_other_cluster_than_it_says(clusters, restore):
+    (first, second), (other,) = clusters
+    for servers in ((second, other), (other, first), (first, other)):
+        places = [server.clients for server in servers]
+        said = restore(*places, code=2)
+        assert f"n1 at {places[1]} belongs to another cluster than " in said
+        assert "name members of one cluster in --servers. Nothing was changed" in said
+    assert [value_in(cluster) for cluster in clusters] == [b"production", b"staging"]
+
+
+def test_a_restore_through_a_tunnel_does_not_end_at_a_server_of_this_machine(clusters, restore, monkeypatch):
+    """Where a member says that it is reached is right where it is, and somebody else here."""
+    (first, second), (other,) = clusters
+    gateway = first._app.gateway
+    about = gateway._about
+    monkeypatch.setattr(gateway, "_about", lambda: {**about(), "clients": other.clients})
+    said = restore(second.clients, code=2)
+    assert f"n1 at {other.clients} belongs to another cluster than n2" in said
+    assert value_in(clusters[1]) == b"staging"
+    restore(second.clients, first.clients, code=0)

@@ -1,0 +1,79 @@
+"""Somebody removes a member that runs, while another one that does not is still a member."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft.cli import main
+from tests.support.clusters import eventually
+from tests.support.http_clusters import ask, running
+
+
+@pytest.fixture
+def one_is_down(tmp_path):
+    """The leader, a follower, and the id of the one that has stopped."""
+    with running(tmp_path) as servers:
+        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        by_id = {server.raft.status().id: server for server in servers}
+        leader = by_id.pop(servers[0].raft.leader_id)
+        (_, follower), (down, stopped) = by_id.items()
+        stopped.stop()
+        patience = leader.raft.config.election_timeout
+        eventually(lambda: leader.raft.status().peers[down].last_contact > patience, "it is missed")
+        yield leader, follower, down
+
+
+@pytest.mark.parametrize("verb", ["remove", "demote"])
+def test_the_member_that_runs_is_not_taken_out_instead_of_the_dead_one(one_is_down, capsys, verb):
+    leader, follower, down = one_is_down
+    id = follower.raft.status().id
+
+    def change(*typed):
+        return main(["members", *typed, "--servers", leader.clients, "--timeout", "0.5"])
+
+    assert change(verb, id) == 3
+    said = capsys.readouterr().err
+    assert f"cannot {verb} voter {id}: the cluster would lose quorum" in said
+    assert f"unreachable: {down})" in said and f"`pyraft members remove {down}`" in said
+    assert ask(follower, "PUT", "/v1/keys/colour", b"red").status == 204
+
+    assert change("remove", down) == 0
+    assert change(verb, id) == 0
+    assert ask(leader, "PUT", "/v1/keys/colour", b"blue").status == 204
+
+
+def test_a_rejected_demotion_does_not_change_the_address_either(one_is_down):
+    leader, follower, _ = one_is_down
+    status, before = follower.raft.status(), leader.raft.status().configuration
+    address = status.address.replace("127.0.0.1", "localhost")
+
+    assert ask(leader, "PUT", f"/v1/members/{status.id}?vote=false", address.encode()).status == 503
+    assert leader.raft.status().configuration == before
+
+
+def test_who_is_gone_was_removed_though_its_leader_could_not_say_so(tmp_path, monkeypatch):
+    """A leader that removes itself ends, and its answer may not get out."""
+    with running(tmp_path) as servers:
+        leads = servers[0].raft.wait_for_leader(30).id
+        leader, first, second = sorted(servers, key=lambda server: server.raft.status().id != leads)
+        gateway = leader._app.gateway
+        answer_orders = gateway._answer_orders
+
+        def lose(orders):
+            answer_orders(orders).result()
+            raise ConnectionError("it broke")
+
+        monkeypatch.setattr(gateway, "_answer_orders", lose)
+        eventually(lambda: first.raft.leader_id == leads, "it knows who leads")
+        id = second.raft.status().id
+        assert main(["members", "remove", id, "--servers", first.clients]) == 0
+        assert leader.raft.get_configuration().configuration.find(id) is None
+
+
+def test_the_last_voter_hears_why_it_stays(tmp_path, capsys):
+    with running(tmp_path, 1) as (alone,):
+        eventually(lambda: alone.raft.leader_id, "it leads")
+        for verb in ("remove", "demote"):
+            assert main(["members", verb, "n1", "--servers", alone.clients]) == 2
+            assert "voter" in capsys.readouterr().err
+        assert alone.raft.get_configuration().configuration.is_voter("n1")

@@ -1,0 +1,160 @@
+"""Backups of a running cluster, and back."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import threading
+
+import pytest
+
+from pyraft import ConfigError, NotLeaderError, RaftShutdownError, ShutdownTimeoutError, SnapshotFailedError
+from pyraft.snapshots import InmemSnapshotStore
+from pyraft.snapshots.backup_file import check_backup
+from tests.support.clusters import ALONE, PATIENCE, Cluster, config, eventually
+
+
+@pytest.fixture
+def alone():
+    with Cluster(["n1"], settings=config(ALONE), make_snapshots=InmemSnapshotStore) as made:
+        made.start().write(3)
+        yield made
+
+
+def test_every_member_of_an_idle_cluster_writes_the_same_backup_and_a_leader_takes_it(tmp_path):
+    with Cluster(settings=config(1.0), make_snapshots=InmemSnapshotStore) as cluster:
+        cluster.start().write(3)
+        leader = cluster.leader()
+        quiet = cluster.join("n9")
+        leader.raft.add_nonvoter("n9", quiet.address).result(PATIENCE)
+        last = leader.raft.barrier().result(PATIENCE)
+        for night in range(2):
+            for member in cluster.members.values():
+                member.raft.wait_applied(last, PATIENCE)
+                meta = member.raft.backup(tmp_path / member.id).result(PATIENCE)
+                assert (meta.index, len(meta.configuration.servers)) == (last, 4), night
+        assert len({(tmp_path / id).read_bytes() for id in cluster.members}) == 1
+        before = list(leader.fsm.applied)
+        leader.raft.apply(b"nonsense").result(PATIENCE)
+
+        with pytest.raises(NotLeaderError):
+            quiet.raft.restore(tmp_path / "n9").result(PATIENCE)
+        leader.raft.restore(tmp_path / "n9").result(PATIENCE)
+
+        for member in cluster.members.values():
+            eventually(lambda m=member: m.fsm.applied == before, "all have the state of the backup")
+
+
+def test_a_backup_goes_into_an_open_file_and_comes_from_one(alone):
+    raft, file = alone.leader().raft, io.BytesIO(b"")
+    future = raft.backup(file)
+
+    assert future.result(PATIENCE) == future.meta
+    with future.open() as state:
+        assert state.read() in file.getvalue()
+    file.seek(0)
+    raft.apply(b"more").result(PATIENCE)
+    raft.restore(file).result(PATIENCE)
+    assert len(alone.leader().fsm.applied) == 3
+
+
+def test_an_open_file_has_everything_when_the_backup_is_said_to_be_written(alone, tmp_path):
+    raft = alone.leader().raft
+    with (tmp_path / "backup").open("wb") as file:
+        raft.backup(file).result(PATIENCE)
+        assert check_backup(tmp_path / "backup")
+    with open("/dev/full", "wb") as full:
+        assert "No space left" in str(raft.backup(full).exception(PATIENCE))
+        with contextlib.suppress(OSError):  # what is in its buffer has no room either
+            full.close()
+
+
+class OneWay(io.RawIOBase):
+    """A pipe."""
+
+    def __init__(self, data):
+        self._data = io.BytesIO(data)
+
+    def read(self, size=-1):
+        return self._data.read(min(size, 7))
+
+    def readline(self, size=-1):
+        return self._data.readline(size)
+
+
+@pytest.mark.parametrize("make", [io.BytesIO, OneWay], ids=["file", "pipe"])
+def test_a_damaged_backup_is_refused_before_anything_happens(alone, make):
+    leader, file = alone.leader(), io.BytesIO()
+    leader.raft.backup(file).result(PATIENCE)
+    whole = file.getvalue()
+    asked = leader.raft.last_index
+    flipped = whole[:-25] + bytes([whole[-25] ^ 1]) + whole[-24:]
+
+    for damaged in (whole[:-1], whole[:-30], flipped, b"", b"text\n", bytes(100)):
+        with pytest.raises(SnapshotFailedError):
+            leader.raft.restore(make(damaged)).result(PATIENCE)
+
+    assert leader.raft.last_index == asked
+    alone.write(1)
+    alone.check_nothing_lost()
+    leader.raft.restore(make(whole)).result(PATIENCE)
+
+
+@pytest.mark.parametrize("name", ["missing", "."])
+def test_a_path_that_is_no_file_is_said_so(alone, tmp_path, name):
+    raft = alone.leader().raft
+    with pytest.raises(ConfigError, match="cannot be opened"):
+        raft.restore(tmp_path / name).result(PATIENCE)
+    for nonsense in (None, 5, object()):
+        with pytest.raises(ConfigError):
+            raft.restore(nonsense)
+        with pytest.raises(ConfigError, match="path or a file"):
+            raft.backup(nonsense)
+
+
+def test_a_backup_that_cannot_be_written_is_an_error_and_the_server_goes_on(alone, tmp_path):
+    raft = alone.leader().raft
+    for target in (tmp_path, tmp_path / "missing" / "backup", io.StringIO(), io.BufferedReader(io.BytesIO())):
+        with pytest.raises((SnapshotFailedError, ConfigError)):
+            raft.backup(target).result(PATIENCE)
+    alone.write(1)
+    assert os.listdir(tmp_path) == []
+
+
+class Hanging(io.BytesIO):
+    def __init__(self):
+        super().__init__()
+        self.inside, self.let_go = threading.Event(), threading.Event()
+
+    def write(self, data):
+        self.inside.set()
+        self.let_go.wait(PATIENCE)
+        return super().write(data)
+
+
+def test_a_file_that_hangs_keeps_neither_snapshots_nor_the_end(alone):
+    raft, file = alone.leader().raft, Hanging()
+    future = raft.backup(file)
+    assert file.inside.wait(PATIENCE)
+
+    alone.write(1)
+    assert raft.snapshot().result(PATIENCE).index == raft.applied_index
+    error = raft.shutdown(0.05).exception(PATIENCE)
+
+    assert isinstance(error, ShutdownTimeoutError)
+    assert "Raft.backup" in str(error)
+    assert isinstance(future.exception(PATIENCE), RaftShutdownError)
+    file.let_go.set()
+
+
+def test_a_backup_is_written_by_a_server_on_disk(tmp_path):
+    with Cluster(["n1"], root=tmp_path, settings=config(ALONE)) as cluster:
+        cluster.start().write(3)
+        raft = cluster.leader().raft
+        meta = raft.backup(str(tmp_path / "night")).result(PATIENCE)
+        assert check_backup(tmp_path / "night").index == meta.index
+        raft.restore(str(tmp_path / "night")).result(PATIENCE)
+        cluster.stop("n1")
+        cluster.start()
+        eventually(lambda: len(cluster.leader().fsm.applied) == 3, "it starts with the state of the backup")

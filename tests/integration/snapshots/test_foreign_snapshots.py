@@ -1,0 +1,45 @@
+"""The folder of the snapshots is another cluster's: disks were mounted the wrong way round, or a backup put there."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft import CorruptStoreError, Raft
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import ALONE, PATIENCE, Recorder, config
+
+
+def start(directory, fsm):
+    """Open a server that is a cluster by itself."""
+    transport = InmemTransport(InmemNetwork(), "n1:1")
+    return Raft.open(
+        directory, id="n1", fsm=fsm, transport=transport, bootstrap={"n1": "n1:1"}, config=config(ALONE)
+    )
+
+
+def write(directory, commands):
+    with start(directory, Recorder()) as raft:
+        raft.wait_for_leader(PATIENCE)
+        for command in commands:
+            raft.apply(command).result(PATIENCE)
+        raft.snapshot().result(PATIENCE)
+        raft.apply(b"behind the snapshot").result(PATIENCE)
+
+
+@pytest.mark.parametrize("others", [3, 5, 40], ids=["shorter", "equal", "longer than the whole log"])
+def test_another_clusters_snapshots_do_not_take_the_place_of_the_state(tmp_path, others):
+    ours = [b"ours %d" % number for number in range(5)]
+    write(tmp_path / "ours", ours)
+    write(tmp_path / "others", [b"theirs"] * others)
+    (tmp_path / "ours" / "snapshots").rename(tmp_path / "right")
+    (tmp_path / "others" / "snapshots").rename(tmp_path / "ours" / "snapshots")
+
+    with pytest.raises(CorruptStoreError, match=r"not of one cluster.*Nothing was changed: bring the right"):
+        start(tmp_path / "ours", Recorder())
+
+    (tmp_path / "ours" / "snapshots").rename(tmp_path / "wrong")
+    (tmp_path / "right").rename(tmp_path / "ours" / "snapshots")
+    fsm = Recorder()
+    with start(tmp_path / "ours", fsm) as raft:
+        raft.read_index(PATIENCE).result(PATIENCE)
+        assert fsm.applied == [*ours, b"behind the snapshot"]

@@ -1,0 +1,197 @@
+"""An operator gives Raft.restore what is no backup of this program: nothing happens, and the server leads on."""
+
+from __future__ import annotations
+
+import io
+import json
+
+import pytest
+
+from pyraft import FSM, Configuration, FSMFailedError, FSMSnapshot, Raft, SnapshotFailedError
+from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore, SnapshotMeta, SnapshotSink
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import ALONE, PATIENCE, Cluster, config, eventually
+
+
+class Jobs(FSM):
+    """Reads its state key by key, so that a wrong one is found when half of the old state is gone."""
+
+    version = 2
+
+    def __init__(self):
+        self.jobs = {}
+
+    def apply(self, log):
+        self.jobs.update(json.loads(log.data))
+        return dict(self.jobs)
+
+    def snapshot(self):
+        return json.dumps([self.version, *self.jobs.items()]).encode()
+
+    def restore(self, source):
+        self.jobs.clear()
+        version, *items = json.loads(source.read())
+        for key, value in items:
+            self.jobs[key] = value
+        if version != self.version:
+            raise ValueError(f"a state of version {version}")
+
+
+class Captured(FSMSnapshot):
+    def __init__(self, data):
+        self.data, self.released = data, 0
+
+    def persist(self, sink):
+        for start in range(0, len(self.data), 5):
+            sink.write(self.data[start : start + 5])
+
+    def release(self):
+        self.released += 1
+
+
+class LargeJobs(Jobs):
+    """Writes its state piece by piece."""
+
+    def __init__(self):
+        super().__init__()
+        self.captured = []
+
+    def snapshot(self):
+        self.captured.append(Captured(super().snapshot()))
+        return self.captured[-1]
+
+
+WHOLE = json.dumps([2, ["backup", "of yesterday"], ["more", 1]]).encode()
+WRONG = {
+    "garbage": b"garbage",
+    "empty": b"",
+    "cut off": WHOLE[:-3],
+    "of another version": WHOLE.replace(b"2", b"1", 1),
+    "of another program": b'{"colour": "blue"}',
+    "wrong half-way": b'[2, ["a", 1], ["b"]]',
+}
+
+
+def restore(raft, state):
+    meta = SnapshotMeta("outside", 0, 0, Configuration(), 0, len(state))
+    return raft.restore(meta, io.BytesIO(state)).exception(PATIENCE)
+
+
+def put(raft, **jobs):
+    return raft.apply(json.dumps(jobs).encode()).result(PATIENCE)
+
+
+@pytest.mark.parametrize("state", WRONG.values(), ids=WRONG)
+def test_a_backup_that_the_state_machine_cannot_read_changes_nothing(tmp_path, state):
+    def open_it(jobs):
+        transport = InmemTransport(InmemNetwork(), "n1.test:1")
+        settings = config(ALONE)
+        return Raft.open(
+            tmp_path, id="n1", fsm=jobs, transport=transport, bootstrap={"n1": "n1.test:1"}, config=settings
+        )
+
+    with open_it(Jobs()) as raft:
+        raft.wait_for_leader(PATIENCE)
+        put(raft, old=1)
+
+        error = restore(raft, state)
+
+        assert isinstance(error, SnapshotFailedError)
+        assert "Nothing has changed" in str(error)
+        assert put(raft, new=2) == {"old": 1, "new": 2}
+    after = Jobs()
+    with open_it(after) as raft:
+        raft.wait_for_leader(PATIENCE)
+        raft.barrier().result(PATIENCE)
+        assert after.jobs == {"old": 1, "new": 2}
+
+
+@pytest.mark.parametrize("make", [InmemSnapshotStore, None], ids=["memory", "files"])
+@pytest.mark.parametrize("jobs", [Jobs, LargeJobs])
+def test_who_tries_it_again_does_not_take_the_majority_away(tmp_path, make, jobs):
+    stores = iter(range(9))
+    make = make or (lambda: FileSnapshotStore(tmp_path / str(next(stores))))
+    with Cluster(settings=config(1.0), fsm=jobs, make_snapshots=make) as cluster:
+        leader = cluster.start().leader()
+        put(leader.raft, old=1)
+        for _ in range(3):
+            assert isinstance(restore(leader.raft, WRONG["wrong half-way"]), SnapshotFailedError)
+            assert leader.fsm.jobs == {"old": 1}
+            assert cluster.leader() is leader
+        assert [member.snapshots.list() for member in cluster.members.values()] == [[], [], []]
+
+        assert restore(leader.raft, WHOLE) is None
+
+        put(leader.raft, new=2)
+        wanted = {"backup": "of yesterday", "more": 1, "new": 2}
+        for member in cluster.members.values():
+            eventually(lambda m=member: m.fsm.jobs == wanted, "all have the right one")
+        if jobs is LargeJobs:
+            assert {captured.released for captured in leader.fsm.captured} == {1}
+
+
+class PlainSink(SnapshotSink):
+    """What a store of the user's own had to have before it could give back what it was writing."""
+
+    def __init__(self, sink):
+        self._sink = sink
+
+    @property
+    def id(self):
+        return self._sink.id
+
+    def write(self, data):
+        return self._sink.write(data)
+
+    def close(self):
+        self._sink.close()
+
+    def cancel(self):
+        self._sink.cancel()
+
+
+class PlainStore(InmemSnapshotStore):
+    def create(self, *args):
+        return PlainSink(super().create(*args))
+
+
+def test_stores_of_the_users_own_do_not_need_to_know_of_it():
+    with Cluster(["n1"], settings=config(ALONE), fsm=LargeJobs, make_snapshots=PlainStore) as cluster:
+        leader = cluster.start().leader()
+        put(leader.raft, old=1)
+
+        assert isinstance(restore(leader.raft, WRONG["cut off"]), SnapshotFailedError)
+        assert leader.fsm.jobs == {"old": 1}
+        assert restore(leader.raft, WHOLE) is None
+        assert leader.fsm.jobs == {"backup": "of yesterday", "more": 1}
+
+
+def test_a_state_machine_that_cannot_even_write_its_state_can_be_given_a_good_one():
+    """That may be why somebody restores a backup.  With a wrong one there is no way back, but at the next start."""
+
+    class Broken(Jobs):
+        def snapshot(self):
+            raise KeyError("nonsense was written")
+
+    with Cluster(["n1"], settings=config(ALONE), fsm=Broken, make_snapshots=InmemSnapshotStore) as cluster:
+        leader = cluster.start().leader()
+        put(leader.raft, old=1)
+        assert restore(leader.raft, WHOLE) is None
+        put(leader.raft, new=2)
+
+        assert isinstance(restore(leader.raft, b"garbage"), FSMFailedError)
+        assert leader.raft.wait_stopped(PATIENCE)
+        cluster.start()
+        eventually(lambda: cluster.leader().fsm.jobs.get("new"), "it has its state again")
+
+
+def test_commands_that_were_on_their_way_are_applied_to_the_old_state():
+    with Cluster(["n1"], settings=config(ALONE), fsm=Jobs, make_snapshots=InmemSnapshotStore) as cluster:
+        leader = cluster.start().leader()
+        futures = [leader.raft.apply(json.dumps({f"k{number}": number}).encode()) for number in range(300)]
+
+        error = restore(leader.raft, b"garbage")
+
+        assert isinstance(error, SnapshotFailedError)
+        for number, future in enumerate(futures):
+            assert len(future.result(PATIENCE)) == number + 1

@@ -1,0 +1,219 @@
+"""Snapshots are there when they are needed: by entries, by bytes, after a start, and for who asks twice."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+import pytest
+
+from pyraft import FSM, NothingNewToSnapshotError, Raft
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import ALONE, PATIENCE, Cluster, Recorder, config, eventually
+
+
+class Document(FSM):
+    """Keeps the last command only."""
+
+    def __init__(self):
+        self.text = b""
+
+    def apply(self, log):
+        self.text = log.data
+
+    def snapshot(self):
+        return self.text or b"-"
+
+    def restore(self, source):
+        self.text = source.read()
+
+
+def open_alone(directory, fsm=Document, **settings):
+    return Raft.open(
+        directory,
+        id="n1",
+        fsm=fsm(),
+        bootstrap={"n1": "n1.test:1"},
+        transport=InmemTransport(InmemNetwork(), "n1.test:1"),
+        config=config(ALONE, **settings),
+    )
+
+
+def write(raft, count, size=10):
+    raft.wait_for_leader(PATIENCE)
+    for _ in range(count):
+        last = raft.apply(bytes(size))
+    last.result(PATIENCE)
+
+
+# ── who asks where nothing is new ──
+
+
+def back_up(raft):
+    """What a program does each night."""
+    taken = raft.snapshot()
+    meta = taken.result(PATIENCE)
+    with taken.open() as state:
+        return meta, state.read()
+
+
+def test_a_night_without_commands_gives_the_backup_of_the_night_before(tmp_path):
+    with open_alone(tmp_path, Recorder) as raft:
+        write(raft, 3)
+        first = back_up(raft)
+        assert back_up(raft) == back_up(raft) == first
+    with open_alone(tmp_path, Recorder) as raft:
+        raft.wait_for_leader(PATIENCE)
+        raft.barrier().result(PATIENCE)  # a term begins with an entry of its own
+        meta, state = back_up(raft)
+        assert (state, meta.index > first[0].index) == (first[1], True)
+        assert back_up(raft) == (meta, state)
+
+
+def test_a_follower_has_one_for_who_asks_twice_and_so_has_a_server_without_a_vote():
+    with Cluster(settings=config(), make_snapshots=InmemSnapshotStore) as cluster:
+        cluster.start().write(3)
+        leader = cluster.leader()
+        quiet = cluster.join("n9")
+        leader.raft.add_nonvoter("n9", quiet.address).result(PATIENCE)
+        last = leader.raft.barrier().result(PATIENCE)
+        for member in (*cluster.followers(leader), quiet):
+            member.raft.wait_applied(last, PATIENCE)
+            found = back_up(member.raft)
+            assert found[1].count(b"\n") == 2
+            assert back_up(member.raft) == found
+
+
+def test_a_newest_snapshot_that_cannot_be_read_is_taken_anew(tmp_path):
+    with open_alone(tmp_path, Recorder) as raft:
+        write(raft, 3)
+        meta, state = back_up(raft)
+        file = tmp_path / "snapshots" / meta.id / "state.bin"
+        file.write_bytes(state[:-1])
+
+        again, same = back_up(raft)
+
+        assert (again.index, same) == (meta.index, state)
+
+
+def test_a_server_that_knows_nothing_has_no_snapshot_to_give():
+    with Cluster(["n1"], settings=config(), make_snapshots=InmemSnapshotStore) as cluster:
+        raft = cluster.join("n2").raft
+
+        assert isinstance(raft.snapshot().exception(PATIENCE), NothingNewToSnapshotError)
+
+
+# ── when one is due by itself ──
+
+
+def test_a_few_large_commands_make_a_snapshot_due_and_leave_the_log(tmp_path):
+    with open_alone(tmp_path, snapshot_bytes=1_000_000, trailing_bytes=500_000) as raft:
+        write(raft, 40, 100_000)
+
+        eventually(lambda: raft.status().first_index > 25, "the log has lost its beginning")
+        status = raft.status()
+        assert status.last_index - status.first_index < 20
+
+
+def test_small_commands_stay_behind_a_snapshot_as_before(tmp_path):
+    with open_alone(tmp_path, trailing_logs=100) as raft:
+        write(raft, 300)
+        raft.snapshot().result(PATIENCE)
+
+        eventually(lambda: raft.status().first_index > 1, "the log has lost its beginning")
+        assert raft.status().last_index - raft.status().first_index == 99
+
+
+def test_a_log_is_cut_in_bytes_after_a_restart_too(tmp_path):
+    with open_alone(tmp_path) as raft:
+        write(raft, 20, 100_000)
+    with open_alone(tmp_path, trailing_bytes=500_000) as raft:
+        write(raft, 1)
+        raft.snapshot().result(PATIENCE)
+
+        eventually(lambda: raft.status().first_index > 14, "the log has lost its beginning")
+        assert raft.status().last_index - raft.status().first_index >= 4
+
+
+@pytest.mark.parametrize(("count", "size"), [(60, 10), (5, 100_000)], ids=["many", "large"])
+def test_a_program_that_only_ever_runs_for_a_moment_gets_its_log_cut(tmp_path, count, size):
+    """Cron jobs, crash loops: each run is over long before snapshot_interval."""
+    settings = {"snapshot_threshold": 100, "snapshot_bytes": 900_000, "trailing_logs": 0}
+    for is_second in (False, True):
+        with open_alone(tmp_path, **settings) as raft:
+            write(raft, count, size)
+            assert is_second or raft.status().snapshot_index == 0  # the second may just get to it
+
+    with open_alone(tmp_path, **settings) as raft:
+        eventually(lambda: raft.status().snapshot_index > count, "it is taken at once")
+
+
+def test_a_log_that_a_killed_process_had_not_cut_yet_is_cut_at_the_next_start(tmp_path):
+    with open_alone(tmp_path, trailing_logs=10_000) as raft:
+        write(raft, 50)
+        raft.snapshot().result(PATIENCE)
+        assert raft.status().first_index == 1
+
+    with open_alone(tmp_path, trailing_logs=10) as raft:
+        eventually(lambda: raft.status().first_index > 30, "the log has lost its beginning")
+
+
+def test_a_large_state_is_not_written_anew_for_every_little_that_changes(tmp_path):
+    class Large(Document):
+        def snapshot(self):
+            return bytes(5_000_000)
+
+    with open_alone(tmp_path, Large, snapshot_bytes=100_000) as raft:
+        write(raft, 20, 50_000)
+        first = eventually(lambda: raft.status().snapshot_index, "the first one")
+        write(raft, 20, 50_000)
+
+        assert raft.status().snapshot_index == first
+        assert raft.metrics()["snapshot_seconds_count"] == 1
+
+
+# ── a disk that fills up ──
+
+
+class SmallDisk(ThreadRuntime):
+    """A disk of 100 MB."""
+
+    free = 50_000_000
+
+    def disk_room(self, directory):
+        return self.free, 100_000_000
+
+
+def test_a_nearly_full_disk_is_a_warning_once_until_there_is_room_again(tmp_path, caplog):
+    caplog.set_level(logging.INFO, "pyraft")
+    runtime, snapshots = SmallDisk(), FileSnapshotStore(tmp_path)
+
+    def said(text):
+        return [record.levelname for record in caplog.records if text in record.getMessage()]
+
+    with Cluster(
+        ["n1"], settings=config(ALONE, snapshot_interval=0.005), make_snapshots=lambda: snapshots
+    ) as made:
+        made._from_parts = lambda member, transport: _with(runtime, made, member, transport)
+        made.start()
+        assert said("nearly full") == []
+        runtime.free = 4_000_000
+        eventually(lambda: said("nearly full"), "it is said")
+        runtime.free = 5_500_000  # not yet enough to call it over
+        runtime.free = 50_000_000
+        eventually(lambda: said("has room again"), "that, too")
+
+    assert said("nearly full") == ["WARNING"]
+    assert said("has room again") == ["INFO"]
+
+
+def _with(runtime, cluster, member, transport):
+    raft = Cluster._from_parts(cluster, member, transport)
+    raft.shutdown().result(PATIENCE)
+    settings = replace(cluster.settings, local_id=member.id)
+    transport = InmemTransport(InmemNetwork(), member.address)
+    return Raft(
+        settings, Recorder(), member.store, member.store, member.snapshots, transport, runtime=runtime
+    )

@@ -1,0 +1,108 @@
+"""Somebody deletes, moves or replaces the directory of a server that runs."""
+
+from __future__ import annotations
+
+import shutil
+
+from pyraft import FSM, Config, Raft, StorageError
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import Recorder, eventually
+
+PATIENCE = 60
+
+
+class Nothing(FSM):
+    def apply(self, log):
+        return None
+
+    def snapshot(self):
+        return b""
+
+    def restore(self, source):
+        source.read()
+
+
+def delete(path):
+    shutil.rmtree(path)
+
+
+def move(path):
+    path.rename(path.with_name("elsewhere"))
+
+
+def replace(path):
+    shutil.copytree(path, path.with_name("copy"))
+    shutil.rmtree(path)
+    path.with_name("copy").rename(path)
+
+
+def open_servers(home, *ids):
+    network, members = InmemNetwork(), {id: id for id in ids}
+    return {
+        id: Raft.open(
+            home / id,
+            id=id,
+            fsm=Nothing(),
+            transport=InmemTransport(network, id),
+            bootstrap=members,
+            config=Config(heartbeat_timeout=2, election_timeout=2),
+        )
+        for id in ids
+    }
+
+
+def test_a_server_alone_stops_and_says_that_its_directory_is_gone(tmp_path):
+    """Nobody asks anything of it meanwhile."""
+    (server,) = open_servers(tmp_path, "n1").values()
+    with server:
+        server.wait_for_leader(PATIENCE)
+        delete(tmp_path / "n1")
+
+        assert server.wait_stopped(PATIENCE)
+
+        assert isinstance(server.failure, StorageError)
+        assert f"{tmp_path / 'n1'} is gone" in str(server.failure)
+
+
+def test_a_follower_and_a_leader_stop_and_the_others_go_on(tmp_path):
+    servers = open_servers(tmp_path, "n1", "n2", "n3", "n4", "n5")
+    for server in servers.values():
+        server.start()
+    try:
+        leader = next(iter(servers.values())).wait_for_leader(PATIENCE).id
+        follower, *others = [id for id in servers if id != leader]
+        replace(tmp_path / follower)
+        move(tmp_path / leader)
+
+        for id, finding in ((follower, "was replaced"), (leader, "is gone")):
+            assert servers[id].wait_stopped(PATIENCE)
+            assert finding in str(servers[id].failure)
+        assert all(servers[id].failure is None for id in others)
+    finally:
+        for server in servers.values():
+            server.shutdown().result(PATIENCE)
+
+
+def test_snapshots_that_are_deleted_alone_are_replaced_by_a_new_one(tmp_path):
+    """The log does not begin with the first entry any more, so nothing else holds the state."""
+    settings = Config(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.1, trailing_logs=0)
+    for commands, expected in ((10, 10), (0, 10)):
+        fsm = Recorder()
+        with Raft.open(
+            tmp_path / "n1",
+            id="n1",
+            fsm=fsm,
+            transport=InmemTransport(InmemNetwork(), "n1"),
+            bootstrap={"n1": "n1"},
+            config=settings,
+        ) as server:
+            server.wait_for_leader(PATIENCE)
+            for number in range(commands):
+                server.apply(b"%d" % number).result(PATIENCE)
+            server.barrier().result(PATIENCE)
+            assert len(fsm.applied) == expected
+            if commands:
+                server.snapshot().result(PATIENCE)
+                eventually(lambda server=server: server.status().first_index != 1, "the log was cut")
+                delete(tmp_path / "n1" / "snapshots")
+                eventually(lambda: list(tmp_path.glob("n1/snapshots/*/meta.json")), "there is a new one")

@@ -1,0 +1,71 @@
+"""Tests that silence connections need a right that some systems give to root only.
+
+Where a user lacks it, such a test runs once more by itself, in a network of its own, in which the user has every right.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+import struct
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.transport.dead_paths import swallow_what_comes_to
+
+_OWN_NETWORK = "PYRAFT_TESTS_IN_OWN_NETWORK"
+_SET_FLAGS, _UP = 0x8914, 0x1  # SIOCSIFFLAGS, IFF_UP
+_UNSHARE = ["unshare", "--user", "--map-root-user", "--net"]
+
+if _OWN_NETWORK in os.environ:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as _any:
+        fcntl.ioctl(_any, _SET_FLAGS, struct.pack("16sh14x", b"lo", _UP))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem):
+    if pyfuncitem.path.name != "test_dead_connections.py" or sys.platform != "linux" or may_silence():
+        return None
+    if not may_have_own_network():
+        pytest.skip("this user may neither silence a connection nor make a network of its own")
+    command = [
+        *_UNSHARE,
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-n",
+        "0",
+        "-p",
+        "no:cacheprovider",
+        pyfuncitem.nodeid,
+    ]
+    done = subprocess.run(
+        command,
+        cwd=pyfuncitem.config.rootpath,
+        env={**os.environ, _OWN_NETWORK: "1"},
+        capture_output=True,
+        text=True,
+        timeout=110,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return True
+
+
+def may_silence():
+    with socket.socket() as trial:
+        try:
+            swallow_what_comes_to(trial)
+        except PermissionError:
+            return False
+    return True
+
+
+def may_have_own_network():
+    try:
+        return subprocess.run([*_UNSHARE, "true"], capture_output=True).returncode == 0
+    except FileNotFoundError:
+        return False

@@ -1,0 +1,173 @@
+"""Certificates end: that is said in time, and new files are taken while the server runs."""
+
+from __future__ import annotations
+
+import resource
+import shutil
+import tempfile
+import time
+from contextlib import contextmanager
+
+import pytest
+
+from pyraft import ConfigError, Server, TransportError
+from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.transport import GrpcTransport, TcpTransport, Tls
+from pyraft.transport.tls import Certificates
+from tests.support.certificates import make_tls
+from tests.support.clusters import Cluster, eventually
+
+FILES = ("cert.pem", "key.pem", "ca.pem")
+DAY = 24 * 60 * 60
+
+
+def in_folder(home, name, days=2):
+    """Certificates in files below ``home``."""
+    folder = home / name
+    folder.mkdir()
+    make_tls(folder, name, days)
+    return Tls.from_files(*(folder / file for file in FILES))
+
+
+class Later(ThreadRuntime):
+    """A runtime whose calendar is ahead by so many seconds."""
+
+    ahead = 0.0
+
+    def wall_time_ns(self):
+        return int((time.time() + self.ahead) * 1e9)
+
+    def now(self):
+        return super().now() + self.ahead
+
+
+@pytest.mark.parametrize(("days", "quiet", "told"), [(90, 60, 70), (2, 1, 1.6)])
+def test_the_end_of_a_certificate_is_told_some_weeks_before_with_file_and_date(tmp_path, days, quiet, told):
+    tls = in_folder(tmp_path, "a", days)
+    runtime = Later()
+    certificates = Certificates(runtime, tls)
+    assert certificates.problems() == ()
+    runtime.ahead = quiet * DAY
+    assert certificates.problems() == ()
+
+    runtime.ahead = told * DAY
+    problems = certificates.problems()
+
+    ends = time.strftime("%Y-%m-%d", time.gmtime(time.time() + days * DAY))
+    assert ends in problems[0]
+    assert str(tls.files[0]) in problems[0]
+    runtime.ahead = (days + 1) * DAY
+    assert "ended on" in certificates.problems()[0]
+
+
+class Echo:
+    def receive(self, rpc):
+        rpc.respond(AppendEntriesResponse(RpcHeader("b", "b"), 1, 0, True))
+
+    def receive_snapshot(self, request, source):
+        raise NotImplementedError
+
+
+@pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])
+def test_new_files_are_taken_by_both_sides_without_a_restart(make, tmp_path, monkeypatch):
+    monkeypatch.setattr("pyraft.transport.tls._LOOK_AGAIN", 0.0)
+    monkeypatch.setattr("pyraft.transport.tls._LOOK_EVERY", 0.0)
+    tls, renewed, stranger = (in_folder(tmp_path, name) for name in ("old", "new", "stranger"))
+    here, there = (make("127.0.0.1:0", tls=tls) for _ in range(2))
+    client = make("127.0.0.1:0", tls=renewed)
+    foreign = make("127.0.0.1:0", tls=stranger)
+    peer = Server("b", there.local_address)
+    request = AppendEntriesRequest(RpcHeader("a", "a"), 1)
+    try:
+        there.serve(Echo())
+        assert here.call(peer, request, 20).success
+        with pytest.raises(TransportError):
+            client.call(peer, request, 2)
+
+        shutil.copy(renewed.files[1], tls.files[1])  # one after the other, as people do
+        here.problems()
+        shutil.copy(renewed.files[0], tls.files[0])
+        shutil.copy(renewed.files[2], tls.files[2])
+
+        def answers(transport):
+            transport.problems()  # as its server does all the time
+            transport.forget(peer)
+            try:
+                return transport.call(peer, request, 2).success
+            except TransportError:
+                return False
+
+        eventually(lambda: answers(client), "who has the new certificates is let in")
+        eventually(lambda: answers(here), "and the other one shows them, too")
+        assert not answers(foreign)
+    finally:
+        for transport in (here, there, client, foreign):
+            transport.close()
+
+
+@contextmanager
+def no_file_can_be_opened():
+    """As for a process that is refused them, but also for the administrator."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@contextmanager
+def no_folder_for_temporary_files():
+    """OpenSSL takes a key from a file only."""
+    before, tempfile.tempdir = tempfile.tempdir, "/dev/null/gone"
+    try:
+        yield
+    finally:
+        tempfile.tempdir = before
+
+
+@pytest.mark.parametrize("trouble", [no_file_can_be_opened, no_folder_for_temporary_files])
+def test_new_files_that_could_not_be_read_are_taken_once_they_can_be(tmp_path, trouble):
+    """Who copies a key gives it to the server's user afterwards, which changes neither its size nor its time."""
+    tls, renewed = in_folder(tmp_path, "old"), in_folder(tmp_path, "new")
+    runtime = Later()
+    certificates = Certificates(runtime, tls)
+    for new, old in zip(renewed.files, tls.files, strict=True):
+        shutil.copy(new, old)
+
+    runtime.ahead = 10
+    with trouble():
+        assert certificates.current() is tls
+    assert "the old ones stay in force" in certificates.problems()[0]
+
+    runtime.ahead = 20
+    assert certificates.current().certificate == renewed.certificate
+    assert certificates.problems() == ()
+
+
+def test_files_that_are_not_there_are_named(tmp_path):
+    with pytest.raises(ConfigError, match=r"no\.pem cannot be read: No such file"):
+        Tls.from_files(tmp_path / "no.pem", tmp_path / "key.pem", tmp_path / "ca.pem")
+
+
+def test_a_server_warns_when_it_starts_of_a_certificate_that_ends_soon(tmp_path, caplog):
+    tls = in_folder(tmp_path, "a", 10)
+
+    class Secured(Cluster):
+        def transport(self, id):
+            return TcpTransport("127.0.0.1:0", tls=tls)
+
+    with Secured(["n1"]) as cluster:
+        raft = cluster.start().members["n1"].raft
+        eventually(lambda: str(tls.files[0]) in caplog.text, "it says so")
+        assert str(tls.files[0]) in raft.status().problems[0]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_certificates_are_read_as_windows_saves_them(tmp_path, encoding):
+    tls = in_folder(tmp_path, "a")
+    for file in tls.files:
+        file.write_text(file.read_text().replace("\n", "\r\n"), encoding=encoding)
+    for transport in (GrpcTransport, TcpTransport):
+        transport("127.0.0.1:0", tls=Tls.from_files(*tls.files)).close()

@@ -1,0 +1,230 @@
+"""A path swallows the packets of one connection, and nobody tells its ends: who sends a snapshot finds out.
+
+Heartbeats go through another connection, so nothing else would.
+"""
+
+from __future__ import annotations
+
+import io
+import socket
+import threading
+import time
+from contextlib import closing, suppress
+from queue import SimpleQueue
+
+import pytest
+
+from pyraft.configuration import Configuration, Server
+from pyraft.errors import RaftError, TransportError
+from pyraft.messages import (
+    InstallSnapshotRequest,
+    InstallSnapshotResponse,
+    RequestVoteRequest,
+    RequestVoteResponse,
+    RpcHeader,
+)
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.transport import GrpcTransport, TcpTransport, grpc_transport
+from pyraft.transport._grpc import client as grpc_client
+from pyraft.transport._grpc import options as grpc_options
+from pyraft.transport._snapshot_stream import DEAD_SECONDS
+from pyraft.transport._tcp import client as tcp_client
+from pyraft.transport._tcp import connection as tcp_connection
+from tests.integration.transport.dead_paths import linux_only, swallow, swallow_what_comes_to, user_timeouts
+
+HEADER = RpcHeader("a", "10.0.0.1:7000")
+MEMBERS = Configuration.of_voters({"a": "10.0.0.1:7000", "b": "10.0.0.2:7000"})
+ANSWER = InstallSnapshotResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
+GRANTED = RequestVoteResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
+SOON = 1.0
+QUIET = 0.7
+"""Until nothing is on its way, and each end has acknowledged what the other sent."""
+
+pytestmark = linux_only
+
+
+class Receiving:
+    """Reads snapshots; waits for ``go_on`` before it does, and for ``answer`` before it answers."""
+
+    def __init__(self):
+        self.began, self.has_it = threading.Event(), threading.Event()
+        self.go_on, self.answer = threading.Event(), threading.Event()
+        self.go_on.set()
+        self.answer.set()
+
+    def receive(self, rpc):
+        rpc.respond(GRANTED)
+
+    def receive_snapshot(self, request, source):
+        self.began.set()
+        self.go_on.wait(60)
+        while source.read(1 << 20):
+            pass
+        self.has_it.set()
+        self.answer.wait(60)
+        return ANSWER
+
+
+class Held(io.BytesIO):
+    """A source that gives its first byte, and the rest once it is let go."""
+
+    def __init__(self, data):
+        super().__init__(data)
+        self.let_go = threading.Event()
+
+    def read(self, size=-1):
+        if self.tell():
+            self.let_go.wait(60)
+            return super().read(size)
+        return super().read(1)
+
+
+@pytest.fixture
+def handler():
+    return Receiving()
+
+
+@pytest.fixture(params=[TcpTransport, GrpcTransport])
+def pair(request, handler, monkeypatch):
+    """Who sends, and the address of who receives; a second is enough for them to be dead."""
+    monkeypatch.setattr(tcp_client, "DEAD_SECONDS", SOON)
+    monkeypatch.setattr(
+        tcp_connection, "_KEEPALIVE", tuple((name, 1) for name, _ in tcp_connection._KEEPALIVE)
+    )
+    monkeypatch.setattr(grpc_client, "DEAD_SECONDS", SOON)
+    monkeypatch.setattr(grpc_options, "DEAD_SECONDS", SOON)
+    monkeypatch.setattr(grpc_transport, "_PING_SECONDS", SOON)
+    with closing(request.param("127.0.0.1:0")) as sender, closing(request.param("127.0.0.1:0")) as receiver:
+        receiver.serve(handler)
+        yield sender, receiver.local_address
+        handler.go_on.set()  # or closing would wait for it
+        handler.answer.set()
+
+
+def send(pair, source, size):
+    """Begin; the queue gets how it ends."""
+    sender, address = pair
+    snapshot = InstallSnapshotRequest(HEADER, 7, 42, 6, MEMBERS, 1, size)
+    outcome = SimpleQueue()
+
+    def run():
+        try:
+            outcome.put(sender.install_snapshot(Server("b", address), snapshot, source, 600.0, lambda: False))
+        except RaftError as error:
+            outcome.put(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return outcome
+
+
+def test_on_the_way(pair, handler):
+    source = Held(b"x" * 1000)
+    outcome = send(pair, source, 1000)
+    assert handler.began.wait(10)
+    time.sleep(QUIET)
+    assert swallow(pair[1])
+
+    source.let_go.set()
+
+    assert isinstance(outcome.get(timeout=30), TransportError)
+
+
+def test_after_the_last_byte(pair, handler):
+    handler.answer.clear()
+    outcome = send(pair, io.BytesIO(b"x" * 1000), 1000)
+    assert handler.has_it.wait(10)
+    time.sleep(QUIET)
+
+    assert swallow(pair[1])
+
+    assert isinstance(outcome.get(timeout=30), TransportError)
+
+
+def test_a_receiver_that_is_slow_to_read_and_to_answer_is_not_dead(pair, handler):
+    size = 3_000_000  # more than fits into what the systems keep for those who do not read
+    handler.go_on.clear()
+    handler.answer.clear()
+    outcome = send(pair, io.BytesIO(b"x" * size), size)
+    time.sleep(1.5 * SOON)
+    handler.go_on.set()
+    time.sleep(1.5 * SOON)
+    handler.answer.set()
+
+    assert outcome.get(timeout=30) == ANSWER
+
+
+def test_who_hears_nothing_on_another_connection_leaves_the_snapshot_alone(pair, handler, monkeypatch):
+    """A slow link that the snapshot fills looks like that, too; it would be sent from its first byte for ever."""
+    monkeypatch.setattr(grpc_transport, "_SILENT_SECONDS", 0.1)
+    sender, address = pair
+    peer, vote = Server("b", address), RequestVoteRequest(HEADER, 7, 3, 2)
+    assert sender.call(peer, vote, 10) == GRANTED
+    assert swallow(address)
+    source = Held(b"x" * 1000)
+    outcome = send(pair, source, 1000)
+    assert handler.began.wait(10)
+
+    for _ in range(grpc_transport._SILENT_CALLS):
+        with suppress(TransportError):
+            sender.call(peer, vote, 0.1)
+    assert sender.call(peer, vote, 10) == GRANTED
+
+    source.let_go.set()
+    assert outcome.get(timeout=30) == ANSWER
+
+
+@pytest.mark.parametrize(
+    ("keepalive", "seconds"), [(None, DEAD_SECONDS), (11.0, 11.0), (600.0, DEAD_SECONDS)]
+)
+def test_grpc_connections_are_given_up_whose_bytes_nobody_acknowledges(handler, keepalive, seconds):
+    """Pipelines would begin anew on the same dead one; votes and heartbeats have another."""
+    with (
+        closing(GrpcTransport("127.0.0.1:0", keepalive=keepalive)) as sender,
+        closing(GrpcTransport("127.0.0.1:0")) as receiver,
+    ):
+        receiver.serve(handler)
+        sender.call(Server("b", receiver.local_address), RequestVoteRequest(HEADER, 7, 3, 2), 10)
+        assert user_timeouts(receiver.local_address) == [seconds * 1000]
+
+
+@pytest.fixture
+def connected():
+    """A connection, and the plain socket at its other end."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        plain = socket.create_connection(listener.getsockname(), timeout=20)
+        sock, _ = listener.accept()
+    runtime = ThreadRuntime()
+    connection = tcp_connection.Connection(runtime, lambda job: runtime.spawn("job", job), 20.0, sock)
+    with plain, closing(connection):
+        yield connection, plain
+
+
+def eventually(condition, seconds=20.0):
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, "not in time"
+        time.sleep(0.002)
+
+
+def test_a_connection_knows_for_how_long_an_acknowledgement_is_due(connected):
+    connection, plain = connected
+    assert connection.unanswered() is None
+    swallow_what_comes_to(plain)
+    assert connection.unanswered() is None
+
+    connection.put(b"x")
+
+    eventually(lambda: (connection.unanswered() or 0.0) > 0.3)
+    connection.close()
+    assert connection.unanswered() is None
+
+
+def test_a_machine_that_has_no_room_acknowledges(connected):
+    connection, plain = connected
+    connection.put(bytes(30_000_000))
+    eventually(lambda: connection.unanswered() is None)
+    time.sleep(1.0)
+    assert (connection.unanswered() or 0.0) < 1.0
+
+    swallow_what_comes_to(plain)
+    eventually(lambda: (connection.unanswered() or 0.0) > 1.0)

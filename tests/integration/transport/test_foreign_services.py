@@ -1,0 +1,94 @@
+"""Something that is no Raft server has the ports of dead peers: it must not count as a voter of an older version."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+import grpc
+import pytest
+
+from pyraft import ReadTimeoutError, Server
+from pyraft.messages import AppendEntriesRequest, RpcHeader
+from pyraft.transport import GrpcTransport, TcpTransport
+from tests.support.clusters import PATIENCE, Cluster, Member, config, eventually
+
+
+@contextmanager
+def proxy():
+    """Takes connections and hangs up, as one does with nobody behind it; yields address and number of calls."""
+    calls = []
+    listener = socket.create_server(("127.0.0.1", 0))
+
+    def serve():
+        while True:
+            try:
+                connection, _ = listener.accept()
+            except OSError:
+                return
+            calls.append(1)
+            connection.close()
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    yield f"127.0.0.1:{listener.getsockname()[1]}", lambda: len(calls)
+    listener.shutdown(socket.SHUT_RDWR)
+    listener.close()
+    thread.join(PATIENCE)
+
+
+@contextmanager
+def other_program():
+    """A gRPC server without a service of ours."""
+    calls = []
+
+    class Counted(grpc.ServerInterceptor):
+        def intercept_service(self, continuation, details):
+            calls.append(details.method)
+            return continuation(details)
+
+    with ThreadPoolExecutor(4) as workers:
+        server = grpc.server(workers, interceptors=[Counted()], options=[("grpc.so_reuseport", 0)])
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        yield f"127.0.0.1:{port}", lambda: len(calls)
+        server.stop(None).wait(PATIENCE)
+
+
+@pytest.mark.parametrize(("transport", "stranger"), [("over_tcp", proxy), ("over_grpc", other_program)])
+def test_what_hangs_up_or_does_not_know_the_call_grants_no_pre_vote(transport, stranger):
+    with (
+        stranger() as (address, calls),
+        Cluster(["n1"], settings=config(0.1), **{transport: True}) as cluster,
+    ):
+        cluster.members["n2"] = Member("n2", address)
+        cluster.start("n1")
+        raft = cluster.members["n1"].raft
+        before = raft.term
+
+        eventually(lambda: calls() >= 12, "it has been asked several times")
+
+        assert raft.term == before
+
+
+@pytest.mark.parametrize(("transport", "stranger"), [("over_tcp", proxy), ("over_grpc", other_program)])
+def test_a_read_waits_for_the_next_leader_while_a_stranger_has_the_port_of_the_last(transport, stranger):
+    with (
+        stranger() as (address, calls),
+        Cluster(["n1"], settings=config(20.0), **{transport: True}) as cluster,
+    ):
+        cluster.members["n2"] = Member("n2", address)
+        cluster.start("n1")
+        raft = cluster.members["n1"].raft
+        kind = TcpTransport if stranger is proxy else GrpcTransport
+        with closing(kind("127.0.0.1:0")) as leader:  # it is heard once, and gone
+            heartbeat = AppendEntriesRequest(RpcHeader("n2", address), raft.term + 1)
+            leader.call(Server("n1", cluster.members["n1"].address), heartbeat, PATIENCE)
+
+        read = raft.read_index(timeout=0.5)
+
+        with pytest.raises(ReadTimeoutError):
+            read.result(PATIENCE)
+        assert calls()

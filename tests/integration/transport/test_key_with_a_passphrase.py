@@ -1,0 +1,40 @@
+"""An encrypted private key is rejected with a clear error. OpenSSL must never prompt for the passphrase."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft import ConfigError
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.transport import Tls
+from pyraft.transport import tls as certificates
+from tests.support.authorities import Authority
+from tests.support.certificates import _openssl
+
+
+@pytest.fixture(params=["pkey", "ec"], ids=["PKCS8", "traditional"])
+def files(request, tmp_path):
+    """The certificate, its key, the CA, and an encrypted copy of the key."""
+    ca = Authority(tmp_path, "members")
+    certificate, key = ca.issue("n1")
+    locked = tmp_path / "locked.key"
+    _openssl(request.param, "-in", str(key), "-aes256", "-passout", "pass:example", "-out", str(locked))
+    return certificate, key, ca.file, locked
+
+
+def test_an_encrypted_key_is_rejected(files):
+    certificate, _, ca, locked = files
+    with pytest.raises(ConfigError, match=r"locked\.key is encrypted.*openssl pkey"):
+        Tls.from_files(certificate, locked, ca)
+    with pytest.raises(ConfigError, match="is encrypted"):
+        Tls(certificate.read_bytes(), locked.read_bytes(), ca.read_bytes())
+
+
+def test_the_old_key_stays_in_use_when_an_encrypted_one_replaces_it(files, monkeypatch):
+    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0)
+    certificate, key, ca, locked = files
+    tls = Tls.from_files(certificate, key, ca)
+    in_use = certificates.Certificates(ThreadRuntime(), tls)
+    locked.replace(key)
+    assert in_use.current() is tls
+    assert "n1.key is encrypted" in in_use.problems()[0]

@@ -1,0 +1,42 @@
+"""All mutants that the simulator must catch, collected from one module per subject.
+
+A mutant is a small change to the library's source. Each one breaks a rule of the Raft paper, repeats a defect
+of another implementation, or makes a common mistake such as a lost condition or a leaking counter.
+
+To add one, append it to the module of its subject. Write ``file``, ``before`` and ``after`` as plain string
+literals, and use absolute imports in ``after``. The text in ``before`` must occur exactly once in the file.
+``tests/mutation/test_simulated.py`` fails when a change to the library leaves a mutant stale.
+"""
+
+from __future__ import annotations
+
+from . import (
+    applying,
+    commitment,
+    elections,
+    leadership,
+    leases,
+    log_storage,
+    membership,
+    proposals,
+    reads,
+    replication,
+    snapshots,
+    wakeups,
+)
+from .mutant import Mutant
+
+MUTANTS: tuple[Mutant, ...] = (
+    *elections.MUTANTS,
+    *leadership.MUTANTS,
+    *replication.MUTANTS,
+    *log_storage.MUTANTS,
+    *commitment.MUTANTS,
+    *proposals.MUTANTS,
+    *applying.MUTANTS,
+    *wakeups.MUTANTS,
+    *snapshots.MUTANTS,
+    *membership.MUTANTS,
+    *reads.MUTANTS,
+    *leases.MUTANTS,
+)

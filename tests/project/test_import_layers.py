@@ -1,0 +1,420 @@
+"""Enforce the import order in ARCHITECTURE.md, and confine clocks, threads and third-party packages.
+
+These rules keep the library testable: pure rules need no simulator, and threads that get their time and randomness
+from a Runtime can run in one. Imports under ``TYPE_CHECKING`` and inside functions count like any other.
+"""
+
+from __future__ import annotations
+
+import ast
+import graphlib
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+import pytest
+
+PACKAGE = Path(__file__).parents[2] / "pyraft"
+
+# Each order lists layers from the bottom up. A module may import from its own layer and from lower ones.
+# A name stands for a module or a package, and the longest match wins.
+ORDERS = {
+    "": [
+        "errors snapshots._crc64",
+        "runtime",
+        "config configuration log messages metrics _addresses _advice",
+        "fsm futures observers status logstore.base snapshots.base snapshots.backup_file transport.base",
+        "core logstore snapshots transport store",
+        "recovery",
+        "_open",
+        "raft",
+        "client",
+        "server",
+        "cli __main__",
+        "__init__ names opening",
+        "testing",
+    ],
+    "core": [
+        "rules",
+        "state",
+        "notifier",
+        "apply",
+        "services",
+        "snapshot replication read_index app_rpc disk_monitor",
+        "context",
+        "read_lease",
+        "rpc_handlers",
+        "install_snapshot",
+        "roles",
+        "leader",
+        "supervisor",
+        "node",
+    ],
+    "client": ["http", "futures", "outbox", "tracing reads session", "context", "recipes", "client"],
+    "server": ["gateway", "http", "trust reload join", "server"],
+    "testing": [
+        "sim_kv",
+        "sim",
+        "conformance check_fsm check_log_store check_snapshot_store check_transport",
+        "checkers",
+        "harness",
+        "liveness",
+        "cluster",
+        "faults",
+        "scenario",
+        "runner judges __main__",
+    ],
+}
+
+# These share a layer but must not import each other: users choose the implementations and pass them in.
+INDEPENDENT = {"core", "logstore", "snapshots", "transport", "store"}
+
+GENERATED = ["*_pb2"]
+MAY_IMPORT_GENERATED = [
+    "transport._grpc.codec",
+    "transport._grpc.entries",
+    "transport.admin",
+    "transport.leader_health",
+]
+
+# Modules that need real time, randomness or threads. The simulator replaces them entirely or never runs them.
+NOT_SIMULATED = [
+    "runtime.process",
+    "runtime.threads",
+    "logstore._lmdb.environment",
+    "transport.admin",
+    "transport.grpc_transport",
+    "transport.tcp_transport",
+    "transport._grpc.client",
+    "transport._grpc.server",
+    "transport._tcp.client",
+    "snapshots.file_store",
+    # State machines like those that users write: they never hold a lock while they wait.
+    "store.store",
+    "store.replicated",
+    "cli.*",
+    "testing",
+    "testing.*",
+]
+
+# External modules, and who may import each at run time.
+CONFINED = {
+    **dict.fromkeys(["threading", "_thread", "queue", "time", "random", "secrets", "uuid"], NOT_SIMULATED),
+    "datetime": [*NOT_SIMULATED, "logstore._lmdb.directory"],
+    "grpc": [
+        "transport.grpc_transport",
+        "transport._grpc.client",
+        "transport._grpc.options",
+        "transport._grpc.server",
+        "transport.admin",
+        "transport.leader_health",
+    ],
+    "uvicorn": ["server.server", "server.http.protocol"],
+    "httptools": ["server.server", "server.http.protocol"],
+    "prometheus_client": ["metrics", "server.http.metrics"],
+    "opentelemetry": ["client.tracing", "server.gateway.tracing"],
+    "lmdb": [
+        "logstore.lmdb_store",
+        "logstore._lmdb.environment",
+        "logstore._lmdb.errors",
+        "logstore._lmdb.verify",
+        "logstore.offline",
+    ],
+    "google": ["transport._grpc.codec", "transport._grpc.entries", *GENERATED],
+    "pickle": [],
+    "marshal": [],
+    "pytest": [],
+    # importlib would hide imports from this test. Packages use it to load their re-exports lazily.
+    "importlib": [
+        "__init__",
+        "cli.main",
+        "client",
+        "runtime.compiled",
+        "logstore",
+        "snapshots",
+        "transport",
+        "testing",
+    ],
+}
+
+HEAVY = {"grpc", "lmdb", "msgpack", "google.protobuf"}
+MAX_MODULES_PER_FOLDER = 17
+
+
+@dataclass(frozen=True)
+class Import:
+    target: str
+    """A dotted name below pyraft (``__init__`` is pyraft itself), or the name of an external module."""
+    internal: bool
+    line: int
+    type_only: bool
+
+
+def matches(module: str, patterns: list[str]) -> bool:
+    return any(fnmatchcase(module, pattern) for pattern in patterns)
+
+
+def locate(module: str, scope: str) -> tuple[int, str] | None:
+    """Return the module's layer in the order of ``scope``, and the name that put it there."""
+    relative = module.removeprefix(f"{scope}.")
+    found = [
+        (rank, name)
+        for rank, layer in enumerate(ORDERS[scope])
+        for name in layer.split()
+        if f"{relative}.".startswith(f"{name}.")
+    ]
+    return max(found, key=lambda pair: len(pair[1]), default=None)
+
+
+def scopes(module: str) -> list[str]:
+    return [scope for scope in ORDERS if not scope or module.startswith(f"{scope}.")]
+
+
+def violations(package: Path) -> list[str]:
+    """Describe every import in ``package`` that breaks a rule."""
+    paths = modules(package)
+    found = []
+    for module, path in paths.items():
+        file = path.relative_to(package.parent).as_posix()
+        if not all(locate(module, scope) for scope in scopes(module)):
+            found.append(f"{file} belongs to no layer: add it to ORDERS in {Path(__file__).name}")
+            continue
+        for imported in imports(path, package, set(paths)):
+            check = check_internal if imported.internal else check_external
+            if reason := check(module, imported):
+                found.append(f"{file}:{imported.line} imports {imported.target}; {reason}")
+    return found
+
+
+def check_internal(module: str, imported: Import) -> str | None:
+    target = imported.target
+    if matches(target, GENERATED) and not matches(module, MAY_IMPORT_GENERATED):
+        return f"only {', '.join(MAY_IMPORT_GENERATED)} may import generated code"
+    for scope in scopes(module):
+        own, other = locate(module, scope), locate(target, scope)
+        if scope not in scopes(target) or own is None or other is None:
+            continue
+        if other[0] > own[0]:
+            return f"{other[1]} is above {own[1]}"
+        if not scope and own != other and {own[1], other[1]} <= INDEPENDENT:
+            return f"{own[1]} must not depend on {other[1]}"
+    return None
+
+
+def check_external(module: str, imported: Import) -> str | None:
+    allowed = CONFINED.get(imported.target.split(".")[0])
+    if allowed is None or imported.type_only or matches(module, allowed):
+        return None
+    return f"only {', '.join(allowed)} may import it" if allowed else "no module may import it"
+
+
+def modules(package: Path) -> dict[str, Path]:
+    return {
+        ".".join(path.relative_to(package).with_suffix("").parts).removesuffix(".__init__"): path
+        for path in sorted(package.rglob("*.py"))
+    }
+
+
+def imports(path: Path, package: Path, known: set[str]) -> Iterator[Import]:
+    """Yield every import in the file, at any nesting level."""
+    folder = path.relative_to(package).parent.parts
+
+    def internal_name(absolute: str) -> str | None:
+        first, _, rest = absolute.partition(".")
+        return (rest or "__init__") if first == package.name else None
+
+    def visit(node: ast.AST, type_only: bool) -> Iterator[Import]:
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                name = internal_name(alias.name)
+                yield Import(name or alias.name, name is not None, node.lineno, type_only)
+        elif isinstance(node, ast.ImportFrom):
+            if node.level:
+                prefix = ".".join(folder[: len(folder) - (node.level - 1)])
+                base: str | None = ".".join(filter(None, [prefix, node.module])) or "__init__"
+            else:
+                base = internal_name(node.module or "")
+            if base == "__init__" and [alias.name for alias in node.names] == ["__version__"]:
+                return  # The package imports nothing at run time, so every module may read its version.
+            if base is None:
+                yield Import(node.module or "", False, node.lineno, type_only)
+                return
+            members = (alias.name if base == "__init__" else f"{base}.{alias.name}" for alias in node.names)
+            for target in sorted({member if member in known else base for member in members}):
+                yield Import(target, True, node.lineno, type_only)
+        elif isinstance(node, ast.If) and ast.unparse(node.test) in ("TYPE_CHECKING", "typing.TYPE_CHECKING"):
+            for child in node.body:
+                yield from visit(child, True)
+            for child in node.orelse:
+                yield from visit(child, type_only)
+        else:
+            for child in ast.iter_child_nodes(node):
+                yield from visit(child, type_only)
+
+    yield from visit(ast.parse(path.read_text(encoding="utf-8")), False)
+
+
+def check_for_cycles(package: Path) -> None:
+    """Raise ``CycleError``, which names the modules, if imports form a cycle."""
+    paths = modules(package)
+    graph = {
+        module: {found.target for found in imports(path, package, set(paths)) if found.internal}
+        for module, path in paths.items()
+    }
+    graphlib.TopologicalSorter(graph).prepare()
+
+
+def run_python(program: str) -> str:
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=PACKAGE.parent,
+        env={**os.environ, "PYTHONPATH": str(PACKAGE.parent)},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_imports_follow_the_layers():
+    found = violations(PACKAGE)
+
+    assert not found, "\n".join(["", *found])
+
+
+def test_the_package_has_no_import_cycle():
+    check_for_cycles(PACKAGE)
+
+
+def test_no_folder_has_too_many_modules():
+    counts = {
+        path.parent: len([module for module in path.parent.glob("*.py") if not module.name.startswith("__")])
+        for path in PACKAGE.rglob("__init__.py")
+    }
+
+    assert {folder: count for folder, count in counts.items() if count > MAX_MODULES_PER_FOLDER} == {}
+
+
+def test_importing_pyraft_imports_no_store_and_no_transport():
+    probe = f"import sys, pyraft; pyraft.Raft; print(*({HEAVY} & sys.modules.keys()))"
+
+    assert run_python(probe).split() == []
+
+
+def test_the_testing_package_needs_no_test_runner():
+    probe = "import sys, pyraft.testing; print('pytest' in sys.modules, 'hypothesis' in sys.modules)"
+
+    assert run_python(probe).split() == ["False", "False"]
+
+
+# Tests of the checker itself
+
+TYPE_ONLY = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    "
+
+FORBIDDEN = {
+    "upward": ("core/rules/election.py", "from ..state.node_state import x", "state is above rules"),
+    "upward, in a function": ("core/state/events.py", "def f():\n    from ..roles import base", "is above"),
+    "upward, absolute": ("log.py", "import pyraft.core.node", "core is above log"),
+    "upward, as a type": ("errors.py", TYPE_ONLY + "from .log import Log", "log is above errors"),
+    "upward, to the public API": ("raft.py", "from . import Raft", "__init__ is above raft"),
+    "upward, in the client": ("client/context.py", "from .recipes import lock", "recipes is above context"),
+    "upward, in the server": ("server/gateway/reads.py", "from ..http import app", "http is above gateway"),
+    "upward, in testing": (
+        "testing/checkers/disk.py",
+        "from ..cluster import x",
+        "cluster is above checkers",
+    ),
+    "the runtime uses the core": ("runtime/fs.py", "from ..core.node import x", "core is above runtime"),
+    "an interface uses the core": ("status.py", "from .core.node import x", "core is above status"),
+    "the core uses a store": ("core/node.py", "from ..logstore.inmem import x", "must not depend"),
+    "the core uses a store's package": ("core/node.py", "from .. import logstore", "must not depend"),
+    "the core uses a store as a type": ("core/node.py", TYPE_ONLY + "from ..logstore import x", "must not"),
+    "a store uses a transport": ("logstore/inmem.py", "from ..transport.inmem import x", "must not depend"),
+    "a store uses the core": ("logstore/inmem.py", "from ..core.state.events import x", "must not depend"),
+    "the library uses the server": ("raft.py", "from .server import App", "server is above raft"),
+    "the library uses testing": ("core/node.py", "from ..testing import cluster", "testing is above core"),
+    "a real clock": ("core/node.py", "import time", "runtime"),
+    "a real thread": ("core/replication/replicator.py", "from threading import Thread", "runtime"),
+    "a real queue": ("logstore/cache.py", "def f():\n    import queue", "runtime"),
+    "real randomness": ("core/rules/timing.py", "if True:\n    import random", "runtime"),
+    "grpc": ("transport/_grpc/codec.py", "import grpc.aio", "only transport.grpc_transport"),
+    "lmdb": ("_open.py", "import lmdb", "only logstore.lmdb_store"),
+    "generated code": ("transport/tls.py", "from . import raft_transport_pb2", "generated code"),
+    "generated code in testing": (
+        "testing/cluster.py",
+        "import pyraft.transport.raft_admin_pb2",
+        "generated",
+    ),
+    "a hidden import": ("core/node.py", "from importlib import import_module", "may import it"),
+    "an unknown module": ("helpers.py", "", "belongs to no layer"),
+    "an unknown package": ("admin/service.py", "", "belongs to no layer"),
+    "an unknown module in the core": ("core/helpers.py", "", "belongs to no layer"),
+}
+
+ALLOWED = {
+    "the same layer": ("core/rules/membership.py", "from .election import majority"),
+    "downward": ("core/leader/leader.py", "from .. import rpc_handlers\nfrom ...log import Log"),
+    "an interface": ("core/node.py", "from ..logstore.base import LogStore"),
+    "an interface, through its package": ("core/node.py", "from ..logstore import base"),
+    "randomness as a type": ("core/rules/timing.py", TYPE_ONLY + "import random"),
+    "TLS options in the API": ("raft.py", TYPE_ONLY + "from .transport.tls import Tls"),
+    "Raft.open's helper": ("raft.py", "def open():\n    from ._open import open_parts"),
+    "the default store": ("_open.py", "from .logstore.lmdb_store import LMDBStore"),
+    "threads in the runtime": ("runtime/threads.py", "import threading, time, queue, random"),
+    "generated code in the codec": ("transport/_grpc/codec.py", "from .. import raft_transport_pb2"),
+    "the server uses the API": ("server/server.py", "from ..raft import Raft\nfrom ..store import Store"),
+    "testing uses everything": (
+        "testing/cluster.py",
+        "import time\nfrom .. import Raft\nfrom ..core import x",
+    ),
+    "a store uses its package": ("logstore/lmdb_store.py", "import lmdb\nfrom ._lmdb.records import encode"),
+}
+
+
+@pytest.fixture
+def empty_package(tmp_path):
+    """A copy of the package's tree in which every file is empty."""
+    package = tmp_path / "pyraft"
+    for path in PACKAGE.rglob("*.py"):
+        write(package, path.relative_to(PACKAGE), "")
+    return package
+
+
+def write(package: Path, file: str | Path, source: str) -> None:
+    path = package / file
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(source + "\n")
+
+
+def test_the_checker_accepts_a_package_without_imports(empty_package):
+    assert violations(empty_package) == []
+
+
+@pytest.mark.parametrize(("file", "source", "reason"), FORBIDDEN.values(), ids=FORBIDDEN)
+def test_the_checker_reports(empty_package, file, source, reason):
+    write(empty_package, file, source)
+
+    (found,) = violations(empty_package)
+
+    assert file in found
+    assert reason in found
+
+
+@pytest.mark.parametrize(("file", "source"), ALLOWED.values(), ids=ALLOWED)
+def test_the_checker_allows(empty_package, file, source):
+    write(empty_package, file, source)
+
+    assert violations(empty_package) == []
+
+
+def test_the_checker_reports_a_cycle_that_is_closed_by_a_type(empty_package):
+    write(empty_package, "transport/inmem.py", "from .tls import x")
+    write(empty_package, "transport/tls.py", TYPE_ONLY + "from .inmem import y")
+
+    with pytest.raises(graphlib.CycleError):
+        check_for_cycles(empty_package)

@@ -1,0 +1,61 @@
+"""``import pyraft`` costs next to nothing, and everything is there all the same."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import pydoc
+from pathlib import Path
+
+import pytest
+
+import pyraft
+from tests.project.test_import_layers import run_python
+
+SLOW = {"asyncio", "ssl", "subprocess", "grpc", "lmdb", "msgpack"}
+
+
+def test_importing_pyraft_imports_nothing_else():
+    probe = "import sys; before = {*sys.modules}; import pyraft; print(*{*sys.modules} - before)"
+
+    assert run_python(probe).split() == ["pyraft"]
+
+
+def test_a_server_and_its_state_machine_come_without_what_takes_long():
+    probe = f"import sys; from pyraft import FSM, Config, Raft; print(*{SLOW} & {{*sys.modules}})"
+
+    assert run_python(probe).split() == []
+
+
+def test_every_name_is_the_one_that_type_checkers_see():
+    """They read the imports, and Python reads a table."""
+    seen = {}
+    for node in ast.walk(ast.parse(Path(pyraft.__file__).read_text())):
+        if isinstance(node, ast.ImportFrom) and node.level:
+            module = importlib.import_module(f"pyraft.{node.module}")
+            seen |= {alias.name: getattr(module, alias.name) for alias in node.names}
+
+    assert {name: getattr(pyraft, name) for name in pyraft.__all__} == seen
+    assert len(set(pyraft.__all__)) == len(pyraft.__all__)
+
+
+def test_people_find_every_name():
+    everything = {}
+    exec("from pyraft import *", everything)
+
+    assert everything.keys() >= {*pyraft.__all__}
+    assert {*dir(pyraft)} >= {*pyraft.__all__, "__version__", "metrics", "logstore", "snapshots", "transport"}
+    assert "class Raft(" in pydoc.plain(pydoc.render_doc(pyraft))
+
+
+def test_modules_need_no_import_of_their_own():
+    program = "import pyraft; print(pyraft.metrics.METRICS[0].name, pyraft.transport.InmemNetwork.__name__)"
+
+    assert run_python(program).split()[1] == "InmemNetwork"
+
+
+def test_a_slip_in_a_name_is_an_error():
+    with pytest.raises(AttributeError, match="'pyraft' has no attribute 'Rafd'"):
+        pyraft.Rafd  # noqa: B018
+    with pytest.raises(ImportError, match="cannot import name 'Rafd'"):
+        exec("from pyraft import Rafd")

@@ -1,0 +1,280 @@
+"""The judges for what runs seldom reach: a cluster at rest, without a minority, and whose leader is to stay."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from pyraft.config import Config
+from pyraft.core.context import NodeContext
+from pyraft.core.leader.append import Appending
+from pyraft.core.leader.membership import MembershipChanges
+from pyraft.core.rules.election import Newborn
+from pyraft.core.state.leadership import Session
+from pyraft.core.state.node_state import RaftState
+from pyraft.errors import EnqueueTimeoutError, NotLeaderError, NotVoterError, RaftShutdownError
+from pyraft.futures import ApplyFuture, IndexFuture
+from pyraft.messages import TimeoutNowRequest, TimeoutNowResponse
+from pyraft.runtime.limits import Limits
+from pyraft.testing import SimCluster
+from pyraft.testing.checkers.futures import Kind, leads_in
+from pyraft.testing.faults.corner_cases import LateOrders
+from pyraft.testing.faults.membership import ChangeAtThaw
+from pyraft.testing.harness.workload import Patience, submit_all
+from pyraft.testing.liveness.leadership import Survival
+from pyraft.testing.sim.violation import Violation
+from pyraft.testing.sim_kv import encode_command
+from tests.support.compiled_core import replaces_a_part
+
+QUICK = Config(
+    heartbeat_timeout=0.2,
+    election_timeout=0.2,
+    leader_lease_timeout=0.1,
+    snapshot_interval=0.1,
+    snapshot_threshold=5,
+    trailing_logs=3,
+)
+SMALL = Limits(compact_entries=1, fsm_read_bytes=1, recent_entries=1, chunk_entries=0, window_bytes=1)
+
+
+@pytest.fixture
+def cluster():
+    with SimCluster(3, seed=5, config=QUICK, limits=SMALL) as cluster:
+        cluster.client(rate=20)
+        cluster.run(1)
+        cluster.stop_clients()
+        yield cluster
+
+
+def end_of(cluster):
+    from pyraft.testing.liveness.final import AtRest
+
+    return AtRest(cluster, cluster.judge.broken)
+
+
+def test_a_cluster_at_rest_has_short_logs_although_each_step_drops_one_entry(cluster):
+    end_of(cluster).check()
+
+    for server in cluster.servers.values():
+        assert server.disk.first_index > server.raft._state.log.snapshot.index - QUICK.trailing_logs > 1
+
+
+def test_a_log_that_is_not_cut_is_noticed(cluster, monkeypatch):
+    monkeypatch.setattr(NodeContext, "compact", lambda node: None)
+    cluster.client(rate=50)
+
+    with pytest.raises(Violation, match="rest: .* begins at entry"):
+        cluster.run(3)
+
+
+def test_a_log_that_is_not_cut_while_a_server_is_lost_is_noticed(cluster, monkeypatch):
+    cluster.crash(next(server for server in cluster.servers.values() if server is not cluster.leader()))
+    monkeypatch.setattr(NodeContext, "compact", lambda node: None)
+
+    with pytest.raises(Violation, match="rest: the log of n. begins at entry"):
+        Survival(cluster, cluster.judge.broken)._let_log_be_cut()
+
+
+def test_a_counter_that_leaks_is_noticed(cluster):
+    cluster.leader().raft._node.context._waiting_rpc_bytes += 1
+
+    with pytest.raises(Violation, match="counts 1 bytes of requests that wait"):
+        end_of(cluster).check()
+
+
+def test_bytes_that_count_as_on_their_way_for_good_are_noticed(cluster):
+    next(iter(cluster.leader().sessions.values())).carries = lambda: 7
+
+    with pytest.raises(Violation, match=r"counts 7 bytes on their way to n\d"):
+        end_of(cluster).check()
+
+
+def test_a_server_that_has_caught_up_with_its_past_and_does_not_vote_is_noticed(cluster):
+    state = cluster.leader().raft._state
+    state.ballot = replace(state.ballot, newborn=Newborn(0, 0))
+
+    assert "does not vote yet" in next(end_of(cluster)._wrong())
+
+
+@pytest.mark.parametrize("counter", ["_recent_count", "_recent_size"])
+def test_memory_that_is_counted_wrongly_is_noticed(cluster, counter):
+    log = cluster.leader().raft._state.log
+    setattr(log, counter, getattr(log, counter) + 1)
+
+    with pytest.raises(Violation, match="counts 1 .* too many in memory"):
+        end_of(cluster).check()
+
+
+@replaces_a_part
+def test_bytes_that_are_never_given_back_are_noticed(cluster, monkeypatch):
+    append = Appending.append
+
+    def leak(appending, *arguments):
+        appending._unapplied_bytes += 1
+        return append(appending, *arguments)
+
+    monkeypatch.setattr(Appending, "append", leak)
+    cluster.apply(encode_command("k", ("get",)))
+
+    with pytest.raises(Violation, match="rest: .* waits for its state machine"):
+        end_of(cluster).check()
+
+
+def test_a_command_without_an_answer_is_noticed(cluster):
+    leader = cluster.leader()
+    cluster.judge.asked(leader, leader.group, b"forgotten", ApplyFuture(cluster.world))
+
+    with pytest.raises(Violation, match="1 commands of n. have no answer"):
+        end_of(cluster).check()
+
+
+def test_who_is_told_that_a_server_has_stopped_finds_that_it_has(cluster):
+    leader, future = cluster.leader(), ApplyFuture(cluster.world)
+    cluster.judge.asked(leader, leader.group, b"refused", future)
+
+    future.try_set_exception(RaftShutdownError())
+
+    with pytest.raises(Violation, match="I11: .* was told that n. has stopped, and it runs"):
+        cluster.run(0.1)
+
+
+def test_a_server_that_was_elected_while_it_refused_a_command_has_told_the_truth(cluster):
+    leader, future = cluster.leader(), ApplyFuture(cluster.world)
+    future.try_set_exception(NotLeaderError(leader.id, None, None))
+
+    cluster.judge.asked(leader, leader.group, b"refused", future, 0)
+
+    cluster.run(0.1)
+    assert cluster.judge.coverage["refused: not leader"]
+
+
+def test_a_server_does_not_count_as_a_leader_before_it_says_so(cluster, monkeypatch):
+    leader = cluster.leader()
+    assert leads_in(leader) == leader.raft.term
+
+    monkeypatch.setattr(leader.raft._state, "role", RaftState.CANDIDATE)
+
+    assert leads_in(leader) == 0
+
+
+def test_a_leader_that_says_it_does_not_lead_is_noticed(cluster):
+    leader, future = cluster.leader(), ApplyFuture(cluster.world)
+    cluster.judge.asked(leader, leader.group, b"refused", future)
+
+    future.try_set_exception(NotLeaderError(leader.id, None, None))
+
+    with pytest.raises(Violation, match=r"I11: .* was told that n. does not lead, and it has led term \d"):
+        cluster.run(0.1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "error", "text"),
+    [
+        (Kind.VERIFY, NotLeaderError("n1", None, None), "was told that it does not lead"),
+        (Kind.CHANGE, EnqueueTimeoutError("late"), "was refused, and is in its log as entry 3"),
+        (Kind.CAMPAIGN, NotVoterError("none"), "was told that it is no voter"),
+    ],
+)
+def test_a_question_that_fails_for_a_wrong_reason_is_noticed(cluster, kind, error, text):
+    future: IndexFuture[None] = IndexFuture(cluster.world)
+    future._index = 3
+    questions = cluster.judge.questions
+    questions.asked(questions.asking(cluster.leader(), kind), future)
+
+    future.try_set_exception(error)
+
+    with pytest.raises(Violation, match=f"I11: .*{text}"):
+        cluster.run(0.1)
+
+
+def test_a_transfer_that_nobody_gives_up_is_noticed(cluster):
+    future: IndexFuture[None] = IndexFuture(cluster.world)
+    questions = cluster.judge.questions
+    questions.asked(questions.asking(cluster.leader(), Kind.TRANSFER), future)
+
+    with pytest.raises(Violation, match=r"transfer: who asked n\d to hand over has no answer after 2\.\d+ s"):
+        cluster.run(4)
+
+
+@replaces_a_part
+def test_a_leader_that_goes_on_speaking_while_its_disk_stalls_is_noticed(cluster, monkeypatch):
+    monkeypatch.setattr(Session, "may_send", lambda session, now, patience: session.alive)
+    leader = cluster.leader()
+    cluster.slow_disk(leader, 10.0)
+    leader.raft.apply(encode_command("x", ("put", "1")))
+
+    with pytest.raises(Violation, match=rf"lease: {leader.id} has been writing to its log for 0\.\d+ s"):
+        cluster.run(3)
+
+
+def test_others_who_cannot_take_a_lost_server_off_their_list_are_noticed(cluster, monkeypatch):
+    monkeypatch.setattr(MembershipChanges, "add", lambda changes, request: None)
+    lost = cluster.leader()
+    cluster.crash(lost, power_loss=True)
+
+    with pytest.raises(Violation, match=f"I14: {lost.id} is lost for good, and the others cannot remove it"):
+        Survival(cluster, cluster.judge.broken)._check_removal(lost.id)
+
+
+def test_a_majority_that_does_not_go_on_is_noticed_and_it_is_told_who_refused_whom(cluster):
+    leader, first, second = (
+        cluster.leader(),
+        *[s for s in cluster.servers.values() if s is not cluster.leader()],
+    )
+    cluster.crash(leader, power_loss=True)
+    cluster.block(first, second)
+
+    with pytest.raises(Violation, match=r"I14: while they stand(.|\n)*nobody leads") as caught:
+        Survival(cluster, cluster.judge.broken)._check_goes_on("while they stand")
+    assert "pre-vote of term" in str(caught.value)
+
+
+def test_who_finds_no_room_behind_a_slow_state_machine_has_changed_nothing_and_the_others_have():
+    small = replace(QUICK, max_command_bytes=100, max_proposal_bytes=200, max_uncommitted_bytes=200)
+    commands = [encode_command("k", ("append", f"{number:02}.")) for number in range(20)]
+    with SimCluster(1, seed=5, config=small) as cluster:
+        leader = cluster.leader()
+        leader.fsm_delay = 0.1
+
+        outcomes = submit_all(cluster, leader, commands, Patience(room=0.0))
+        leader.fsm_delay = 0.0
+        text = cluster.apply(encode_command("k", ("get",)))
+
+        refused = [outcome for outcome in outcomes if outcome.error is not None]
+        taken = [command for command, outcome in zip(commands, outcomes, strict=True) if not outcome.error]
+        assert taken
+        assert refused
+        assert all(isinstance(outcome.error, EnqueueTimeoutError) for outcome in refused)
+        assert text == "".join(f"{commands.index(command):02}." for command in taken)
+
+
+def test_a_leader_that_thaws_is_asked_for_changes_of_members():
+    with SimCluster(3, seed=5, config=QUICK, faults=[ChangeAtThaw(0.1, 100.0)]) as cluster:
+        cluster.client(rate=20)
+        lost = ("change lost with its leader", "change gave up in time")
+        cluster.run_until(lambda: any(cluster.judge.coverage.get(what) for what in lost), 30)
+
+
+def test_an_order_to_stand_of_an_older_term_comes_back_and_nobody_may_obey_it():
+    with SimCluster(3, seed=5, config=QUICK, faults=[LateOrders(0.1, 100.0)]) as cluster:
+        cluster.run_until(lambda: cluster.network.counts["again"] > 2, 30)
+        leader = cluster.leader()
+        header, peer = leader.raft._node.context.header, next(iter(leader.sessions))
+
+        answer = TimeoutNowRequest(header, leader.raft.term - 1), TimeoutNowResponse(header)
+        cluster.judge.response_sent(cluster.servers[peer].address, leader.address, *answer)
+
+        with pytest.raises(Violation, match="office: .* obeys an order to stand"):
+            cluster.run(0.1)
+
+
+def test_only_a_leader_that_is_no_member_may_be_refused_as_none(cluster):
+    text = "refused a leader: {0} at {0}:7000 is no member of the cluster of n1, whose leader is n3"
+
+    cluster.judge.logged_error(text.format("n9"))
+    cluster.run(0)
+    cluster.judge.logged_error(text.format("n2"))
+
+    with pytest.raises(Violation, match="log: an error was logged: refused a leader: n2"):
+        cluster.run(0)

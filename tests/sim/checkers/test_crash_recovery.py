@@ -1,0 +1,97 @@
+"""What the judges must say when a start does not finish what a crash has cut off in the middle of a snapshot."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from pyraft.config import Config
+from pyraft.core import install_snapshot
+from pyraft.core.context import NodeContext
+from pyraft.core.state.node_log import NodeLog
+from pyraft.testing import SimCluster, Violation
+from pyraft.testing.checkers.state import WINDOWS
+from pyraft.testing.liveness import crash_recovery
+from pyraft.testing.liveness.crash_recovery import HalfDone
+from pyraft.testing.liveness.final import EndChecks
+from tests.support.compiled_core import replaces_a_part
+
+NO_TRAILING_LOGS = Config(trailing_logs=0)
+OLD_LOG_LEFT = "stopped between a leader's snapshot and the end of the old log"
+OWN_LOG_LEFT = "stopped between an own snapshot and a compaction"
+
+
+@pytest.fixture
+def cluster():
+    with SimCluster(3, 5, config=NO_TRAILING_LOGS) as cluster:
+        cluster.leader()
+        cluster.run(0.5)
+        yield cluster
+
+
+def die(cluster, way, window):
+    """Go through ``way`` until a server has died in ``window``: the write that is cut off may have landed."""
+    exercise, rng = HalfDone(cluster), Random(1)
+    for _ in range(40):
+        getattr(exercise, way)(exercise._leader_at_work(), rng)
+        cluster.scheduler.unhold(exercise)
+        cluster.heal()
+        cluster.revive_all()
+        if window in cluster.judge.coverage:
+            return
+    pytest.fail(f"no server died in the window {window!r}")
+
+
+@replaces_a_part
+@pytest.mark.parametrize("way", ["_lags", "_went_another_way"])
+def test_a_start_that_believes_the_log_which_a_snapshot_was_to_replace(cluster, way, monkeypatch):
+    monkeypatch.setattr(NodeLog, "_fit_to_snapshot", lambda log: None)
+
+    with pytest.raises(Violation, match=r"start: n\d cannot start after a crash|I\d: n\d"):
+        die(cluster, way, OLD_LOG_LEFT)
+        EndChecks(cluster).check_equal_states(10.0)
+
+
+def test_a_start_that_does_not_go_on_with_a_compaction(cluster, monkeypatch):
+    compact, begun = NodeContext.compact, []
+
+    def not_at_first(context):
+        if context in begun:
+            compact(context)
+        begun.append(context)
+
+    monkeypatch.setattr(NodeContext, "compact", not_at_first)
+
+    with pytest.raises(Violation, match=r"rest: the log of n\d begins at entry \d+, and its snapshot ends"):
+        die(cluster, "_takes_its_own", OWN_LOG_LEFT)
+        EndChecks(cluster).check_rest()
+
+
+def test_a_snapshot_of_the_leaders_behind_which_the_old_log_is_kept(cluster, monkeypatch):
+    compact, grow_up, installed = NodeContext.compact, install_snapshot.grow_up, []
+    monkeypatch.setattr(install_snapshot, "grow_up", lambda node: grow_up(node) or installed.append(node))
+    monkeypatch.setattr(
+        NodeContext, "compact", lambda node: installed.remove(node) if node in installed else compact(node)
+    )
+
+    monkeypatch.setattr(crash_recovery, "_OR_NONE", [None])
+    exercise = HalfDone(cluster)
+    exercise._has_it_all(cluster.leader(), Random(1))
+    cluster.scheduler.unhold(exercise)
+
+    with pytest.raises(Violation, match=r"rest: the log of n\d begins at entry \d+, and its snapshot ends"):
+        EndChecks(cluster).check_rest()
+
+
+@pytest.mark.parametrize(
+    ("way", "window"),
+    [("_lags", OLD_LOG_LEFT), ("_went_another_way", OLD_LOG_LEFT), ("_takes_its_own", OWN_LOG_LEFT)],
+)
+def test_a_server_that_dies_in_the_middle_of_a_snapshot_goes_on(cluster, way, window):
+    assert window in WINDOWS
+
+    die(cluster, way, window)
+
+    EndChecks(cluster).check_equal_states(60.0)
+    EndChecks(cluster).check_rest()

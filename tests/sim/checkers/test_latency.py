@@ -1,0 +1,346 @@
+"""What the judges must say when an answer counts for too long, a waiter is forgotten, or the last news is lost."""
+
+from __future__ import annotations
+
+from math import inf
+
+import pytest
+
+from pyraft.core import node, read_index
+from pyraft.core.app_rpc import Questions
+from pyraft.core.apply import fsm_runner
+from pyraft.core.apply.fsm_runner import FsmRunner
+from pyraft.core.context import NodeContext
+from pyraft.core.leader.peers import Peers
+from pyraft.core.leader.read_index import ReadRounds
+from pyraft.core.leader.transfer import Transfers
+from pyraft.core.read_index import Reader
+from pyraft.core.rules import timing
+from pyraft.core.snapshot.snapshotter import Snapshotter
+from pyraft.core.state.events import SnapshotTaken
+from pyraft.core.state.leadership import Session
+from pyraft.core.state.node_log import NodeLog
+from pyraft.core.state.proposals import ProposalQueue
+from pyraft.errors import RaftShutdownError
+from pyraft.log import LogType
+from pyraft.runtime.limits import Limits
+from pyraft.runtime.waiters import Waiters
+from pyraft.testing import SimCluster, Violation
+from pyraft.testing.faults.election import ELECTION_TRAPS, AskFormerLeader, AskNewLeader, LateVotes
+from pyraft.testing.faults.membership import MEMBER_TRAPS, CutWithNonvoters, DemotesItself
+from pyraft.testing.faults.snapshot import SNAPSHOT_TRAPS, ContradictingSnapshot, SnapshotInTheMiddle
+from pyraft.testing.faults.targeted import Plot
+from pyraft.testing.faults.threads import TRAPS
+from pyraft.testing.liveness.final import EndChecks
+from pyraft.testing.liveness.latency import Crowds, Exercises
+from pyraft.testing.liveness.leadership import Survival
+from pyraft.testing.sim_kv import encode_command
+from tests.support.compiled_core import replaces_a_part
+
+
+@pytest.fixture
+def cluster():
+    with SimCluster(3, 5) as cluster:
+        yield cluster
+
+
+def test_an_answer_that_counts_from_its_arrival(cluster, monkeypatch):
+    def heard(session, sent_at):
+        session.contact = max(session.contact, sent_at + 0.001)
+        return False
+
+    monkeypatch.setattr(Session, "heard", heard)
+
+    with pytest.raises(
+        Violation, match=r"lease: n\d counts an answer of n\d from .* s after the latest question"
+    ):
+        cluster.run(2.0)
+
+
+def test_a_peer_that_is_counted_for_what_it_has_not_got(cluster):
+    leader = cluster.leader()
+    cluster.run(0.5)
+
+    leader.raft._node.context.leadership.sessions["n1" if leader.id != "n1" else "n2"].match_index = 99
+
+    with pytest.raises(Violation, match=r"I6: n\d counts n\d up to entry 99, and its disk ends at \d"):
+        cluster.run(1.0)
+
+
+def test_waiters_that_nobody_wakes(cluster, monkeypatch):
+    cluster.leader()
+    monkeypatch.setattr(Waiters, "notify", lambda waiters: None)
+
+    with pytest.raises(Violation, match=r"latency: who waited for entry \d+ on n\d went on"):
+        cluster.check()
+
+
+@replaces_a_part
+def test_a_barrier_that_is_through_at_its_commit(cluster, monkeypatch):
+    committed = FsmRunner.committed
+
+    def too_early(runner, logs, futures=None):
+        committed(runner, logs, futures)
+        for log, future in zip(logs, futures or (), strict=False):
+            if log.type is LogType.BARRIER and future is not None:
+                future.try_set_result(None)
+
+    monkeypatch.setattr(FsmRunner, "committed", too_early)
+
+    with pytest.raises(Violation, match=r"I11: a barrier of n\d was through before \d commands"):
+        cluster.check()
+
+
+@replaces_a_part
+def test_streams_that_end_again_and_again(cluster, monkeypatch):
+    stage = NodeLog.stage
+
+    def forgetful(log, logs):
+        size = stage(log, logs)
+        log._recent = ()
+        return size
+
+    monkeypatch.setattr(NodeLog, "stage", forgetful)
+
+    # Whichever judge is first: it asks the store for what it has not written yet, and its streams end.
+    seen = r"nothing is wrong, and n\d began \d+ streams|I9: n\d asks its store|entries too many in memory"
+    with pytest.raises(Violation, match=seen):
+        cluster.check()
+
+
+@replaces_a_part
+def test_a_server_that_came_back_and_missed_the_last_news(cluster, monkeypatch):
+    cluster.client(rate=20.0)
+    cluster.run(2.0)
+    catch_up = FsmRunner.apply_up_to
+    monkeypatch.setattr(FsmRunner, "apply_up_to", lambda runner, last: catch_up(runner, last - 1))
+
+    with pytest.raises(Violation, match=r"latency: n\d came back, and has not applied entry \d+ after"):
+        cluster.check()
+
+
+def test_a_leader_that_refuses_commands_for_good(cluster, monkeypatch):
+    monkeypatch.setattr(Transfers, "_clear", lambda transfers: setattr(transfers, "_deadline", inf))
+    cluster.leader()
+
+    with pytest.raises(Violation, match=r"n\d could not hand over"):
+        cluster.check()
+
+
+def end_at_work(cluster, *, half_applied):
+    """Let the leader end with commands in its queue, or in the middle of applying some."""
+    cluster.leader()
+    draw = cluster.scheduler.random("end at work")
+    draw.random = lambda: 0.0 if half_applied else 0.9
+    cluster.scheduler.random = lambda name: draw
+    cluster.judge.timekeeper.check_end_at_work()
+
+
+@pytest.mark.parametrize("half_applied", [False, True])
+def test_a_server_that_ends_at_work_answers_all(cluster, half_applied):
+    end_at_work(cluster, half_applied=half_applied)
+
+    assert not cluster.current_leader()
+
+
+def test_commands_in_the_queue_that_nobody_answers_at_the_end(cluster, monkeypatch):
+    close = ProposalQueue.close
+    monkeypatch.setattr(ProposalQueue, "close", lambda queue, error: close(queue, error)[:0])
+
+    with pytest.raises(Violation, match=r"I12: the shutdown of n\d left 6 futures"):
+        end_at_work(cluster, half_applied=False)
+
+
+@replaces_a_part
+def test_a_batch_at_hand_that_nobody_answers_at_the_end(cluster, monkeypatch):
+    monkeypatch.setattr(FsmRunner, "_dispose", lambda runner, event: None)
+
+    with pytest.raises(Violation, match=r"I12: the shutdown of n\d left \d futures"):
+        end_at_work(cluster, half_applied=True)
+
+
+@replaces_a_part
+def test_a_snapshot_that_is_done_as_the_server_ends_and_that_nobody_tells(cluster, monkeypatch):
+    dispose = node._dispose
+    monkeypatch.setattr(
+        node, "_dispose", lambda event, *others: isinstance(event, SnapshotTaken) or dispose(event, *others)
+    )
+    cluster.apply(encode_command("x", ("put", "1")))  # or there would be nothing to take one of
+
+    with pytest.raises(Violation, match=r"I12: n\d has ended, and who asked it for a snapshot has no answer"):
+        end_at_work(cluster, half_applied=False)
+
+
+def test_committed_commands_that_are_said_to_be_not_applied(cluster, monkeypatch):
+    monkeypatch.setattr(fsm_runner, "RaftShutdownError", lambda **unused: RaftShutdownError())
+
+    with pytest.raises(Violation, match=r"I11: .* failed as not applied, and is committed as entry \d+"):
+        end_at_work(cluster, half_applied=True)
+
+
+def test_a_removed_server_that_is_never_brought_up_to_date_again(monkeypatch):
+    monkeypatch.setattr(Peers, "begin_catching_up", lambda peers, server: None)
+
+    with (
+        SimCluster(3, 6) as cluster,
+        pytest.raises(Violation, match=r"I14: n\d removed n\d, and cannot add it again"),
+    ):
+        cluster.check()
+
+
+@pytest.mark.parametrize("seed", [0, 2, 3])  # in these the removed server gets an empty disk
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_nobody_is_removed_while_the_leader_may_yet_meet_a_damaged_record(seed, is_damaged):
+    with SimCluster(3, seed, limits=Limits(recent_entries=1, chunk_entries=0)) as cluster:
+        for number in range(5):
+            cluster.apply(encode_command("x", ("put", str(number))))
+        cluster.run(0.5)
+        leader = cluster.leader()
+        if is_damaged:
+            leader.disk.flip_bit(4)  # only who begins anew needs it
+            cluster.judge.damaged(leader.id)
+
+        Exercises(cluster, cluster.judge.broken).check_readmission(leader)
+
+        EndChecks(cluster).check_equal_states(10.0)
+        assert len(cluster.judge.members.voters) == 3
+        assert ("removed server renewed" in cluster.judge.coverage) is not is_damaged
+
+
+@pytest.mark.parametrize(
+    ("kind", "moment"),
+    [
+        (LateVotes, "holds the votes for"),
+        (AskNewLeader, "asks who leads now"),
+        (AskFormerLeader, "asks who has handed over"),
+        (CutWithNonvoters, "left with nonvoters"),
+        (DemotesItself, "demotes itself"),
+        (ContradictingSnapshot, "sends a snapshot that contradicts"),
+        (SnapshotInTheMiddle, "takes a snapshot in the middle"),
+    ],
+)
+def test_a_trap_finds_its_moment(kind, moment, monkeypatch):
+    noted = []
+    monkeypatch.setattr(Plot, "note", lambda plot, *what: noted.append(what[0]))
+    with SimCluster(5, 3, faults=[kind(0.5, 2.0)]) as cluster:
+        cluster.client(rate=40.0)
+        cluster.run(4.0)
+
+    assert moment in noted
+
+
+@pytest.mark.parametrize(
+    "kind", (*TRAPS, *ELECTION_TRAPS, *MEMBER_TRAPS, *SNAPSHOT_TRAPS), ids=lambda kind: kind.name
+)
+def test_a_trap_leaves_a_cluster_that_works(kind):
+    with SimCluster(5, 3, faults=[kind(0.5, 2.0)]) as cluster:
+        cluster.client(rate=20.0)
+        cluster.client(rate=1.0, burst=50)
+        cluster.run(5.0)
+
+        cluster.check()
+
+        assert cluster.strikes
+
+
+def test_readers_in_a_crowd_who_get_an_old_answer(cluster, monkeypatch):
+    leader, ask_leader = cluster.leader(), Reader._ask_leader
+    cluster.run(0.5)
+    monkeypatch.setattr(Reader, "_ask_leader", lambda reader: ask_leader(reader) - 1)
+
+    with pytest.raises(Violation, match=r"I13: n\d may read at entry \d+, and \d+ was committed before"):
+        cluster.judge.timekeeper._crowds.check_crowd(leader)
+
+
+@pytest.mark.parametrize("seed", range(1, 5))  # it draws what is asked
+def test_nobody_is_asked_for_reads_who_lags_behind_for_long(seed):
+    """How long a member may lag is judged elsewhere: its connection may be dead, and nobody has noticed."""
+    with SimCluster(3, seed) as cluster:
+        leader = cluster.leader()
+        first = next(server for server in cluster.servers.values() if server is not leader)
+        cluster.partition([first])
+        cluster.apply(encode_command("k", ("get",)))
+
+        cluster.judge.timekeeper._crowds.check_crowd(leader)
+
+        assert first.raft.applied_index < leader.raft.applied_index
+
+
+def test_a_leader_that_begins_anew_with_every_question(cluster, monkeypatch):
+    leader, ask = cluster.leader(), ReadRounds._ask
+    cluster.run(0.5)
+
+    def put_off(rounds, answers):
+        now = rounds._node.runtime.now()
+        rounds._asked = [asked._replace(at=now) for asked in rounds._asked]
+        ask(rounds, answers)
+
+    monkeypatch.setattr(ReadRounds, "_ask", put_off)
+    others = [server for server in cluster.servers.values() if server is not leader]
+
+    with pytest.raises(Violation, match=r"latency: n\d was asked whether it leads, again and again"):
+        cluster.judge.timekeeper._crowds._check_steady_questions(leader, others)
+
+
+def test_a_question_that_is_cut_to_the_least_patient_reader(cluster, monkeypatch):
+    leader = cluster.leader()
+    cluster.run(0.5)
+    monkeypatch.setattr(read_index, "max", min, raising=False)
+    others = [server for server in cluster.servers.values() if server is not leader]
+
+    with pytest.raises(
+        Violation, match=r"latency: n\d was asked for reads again and again, and the first waits"
+    ):
+        cluster.judge.timekeeper._crowds._check_steady_questions(leader, others)
+
+
+def test_a_second_asker_for_a_snapshot_who_is_forgotten(cluster, monkeypatch):
+    leader, ask = cluster.leader(), Snapshotter.ask
+    cluster.run(0.5)
+    asked = []
+    monkeypatch.setattr(
+        Snapshotter,
+        "ask",
+        lambda snapshotter, future: asked.append(future) or len(asked) > 1 or ask(snapshotter, future),
+    )
+
+    with pytest.raises(Violation, match=r"I11: 2 of 3 who asked n\d for a snapshot have no answer"):
+        cluster.judge.timekeeper._crowds.check_snapshots(leader)
+
+
+def test_room_for_questions_of_programs_that_is_never_given_back(cluster, monkeypatch):
+    leader = cluster.leader()
+    cluster.run(0.5)
+    monkeypatch.setattr(Questions, "_forget_asked", lambda questions: None)
+
+    with pytest.raises(Violation, match=r"I11: n\d asked n\d question 0 of 32, and got NotDeliveredError"):
+        cluster.judge.timekeeper._crowds.check_programs(leader)
+
+
+def test_a_leader_that_wakes_up_and_forgets_who_has_asked(cluster, monkeypatch):
+    cluster.leader()
+    cluster.run(0.5)
+    monkeypatch.setattr(ReadRounds, "end", lambda rounds, make_error: None)
+
+    with pytest.raises(
+        Violation, match=r"I11: n\d woke up, and \d questions that it was asked have no answer"
+    ):
+        Crowds(cluster, cluster.judge.broken).check_waking()
+
+
+def test_a_candidate_that_is_elected_without_a_need(monkeypatch):
+    with SimCluster(3, 2) as cluster:
+        leader = cluster.leader()
+        cluster.run(0.5)
+        monkeypatch.setattr(NodeContext, "current_leader", lambda node: None)
+
+        with pytest.raises(Violation, match=r"office: n\d stood for election, and n\d was well in term"):
+            cluster.judge.timekeeper._exercises.check_needless_candidate(leader)
+
+
+def test_a_leader_that_needs_also_those_who_are_lost(cluster, monkeypatch):
+    monkeypatch.setattr(timing, "majority_contact", min)
+    cluster.crash(next(server for server in cluster.servers.values() if server is not cluster.leader()))
+
+    with pytest.raises(Violation, match="office: now, the others had 4 leaders, and none stayed"):
+        Survival(cluster, cluster.judge.broken)._check_keeps_leader("now")

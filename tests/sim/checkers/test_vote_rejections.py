@@ -1,0 +1,95 @@
+"""When nobody leads, the verdict says who refused whom, and gives no reason that is not true."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from pyraft.config import Config
+from pyraft.core import rpc_handlers
+from pyraft.core.rules.election import Ballot, LogPosition, Newborn
+from pyraft.messages import (
+    RequestPreVoteRequest,
+    RequestPreVoteResponse,
+    RequestVoteRequest,
+    RequestVoteResponse,
+    RpcHeader,
+)
+from pyraft.testing import SimCluster
+from pyraft.testing.checkers.election import Refusals
+from pyraft.testing.liveness.leadership import Survival
+from pyraft.testing.sim.violation import Violation
+from tests.support.compiled_core import replaces_a_part
+
+QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
+VOTE = RequestVoteRequest, RequestVoteResponse
+PRE_VOTE = RequestPreVoteRequest, RequestPreVoteResponse
+TERM = 50
+NO_REASON = "nothing on its disk is against it; it has answered no leader"
+
+
+@pytest.fixture
+def cluster():
+    with SimCluster(3, seed=5, config=QUICK) as cluster:
+        cluster.leader()
+        cluster.run(1)
+        yield cluster
+
+
+def reason(cluster, voter, kind, ballot, candidate, ahead):
+    """Why ``voter`` is said to refuse a candidate whose log is ``ahead`` entries longer."""
+    seen = cluster.judge.known.seen(voter.id)
+    last, durable = seen.logs[-1], seen.ballot
+    header = RpcHeader(id=candidate)
+    request = kind[0](header, term=TERM, last_log_index=last.index + ahead, last_log_term=last.term)
+    refusals = Refusals()
+    seen.ballot = ballot
+    refusals.answered(2.0, voter.id, seen, request, kind[1](header, ballot.term, False))
+    seen.ballot = durable
+    [line] = refusals.lines([candidate])
+    return line.split(" refused: ")[1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "ballot", "candidate", "ahead", "expected"),
+    [
+        (VOTE, Ballot(TERM + 1), "n1", 0, f"it is in term {TERM + 1}"),
+        (VOTE, Ballot(TERM, "n2"), "n1", 0, "it has voted for n2"),
+        (PRE_VOTE, Ballot(TERM, "n2"), "n1", 0, NO_REASON),
+        (VOTE, Ballot(TERM), "n1", -1, r"its log ends at entry \d+ of term \d+, the candidate's at .*"),
+        (VOTE, Ballot(TERM), "stranger", 0, r"by its configuration \d+ stranger has no vote"),
+        (VOTE, Ballot(TERM), "stranger", 1, NO_REASON),
+        (VOTE, Ballot(TERM, newborn=Newborn(1, 9)), "n1", 0, "its disk was empty, and it has not caught up"),
+        (VOTE, Ballot(TERM, newborn=Newborn(1, 9, LogPosition(1, 1))), "n1", 0, NO_REASON),
+    ],
+)
+def test_the_reason_is_one_that_counts(cluster, kind, ballot, candidate, ahead, expected):
+    follower = next(server for server in cluster.servers.values() if server is not cluster.leader())
+
+    assert re.fullmatch(expected, reason(cluster, follower, kind, ballot, candidate, ahead))
+
+
+def test_a_leader_refuses_because_it_leads(cluster):
+    assert reason(cluster, cluster.leader(), PRE_VOTE, Ballot(TERM - 1), "n1", 0) == "it leads"
+
+
+@replaces_a_part
+def test_who_refuses_for_no_reason_is_not_said_to_hear_a_leader_that_is_long_dead(cluster, monkeypatch):
+    leader = cluster.leader()
+    monkeypatch.setattr(rpc_handlers, "would_vote", lambda *_: False)
+    cluster.crash(leader, power_loss=True)
+    crashed_at = cluster.now
+
+    with pytest.raises(Violation, match="I14") as caught:
+        Survival(cluster, cluster.judge.broken)._check_goes_on("while they stand")
+
+    told = re.findall(
+        rf"(n\d) to (n\d) at ([\d.]+): .* refused: nothing on its disk .* leader, {leader.id}, ([\d.]+) s before",
+        str(caught.value),
+    )
+    first, second = sorted(set(cluster.servers) - {leader.id})
+    assert {(voter, candidate) for voter, candidate, *_ in told} == {(first, second), (second, first)}
+    for *_, at, silence in told:
+        assert float(silence) > QUICK.heartbeat_timeout
+        assert float(at) - float(silence) == pytest.approx(crashed_at, abs=QUICK.heartbeat_timeout)

@@ -1,0 +1,352 @@
+"""Episodes: every story ends well with the library as it is, and their judges notice where it is not."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+import pytest
+
+from pyraft.config import Config
+from pyraft.configuration import Configuration, Server, Suffrage, encode_configuration
+from pyraft.core import node
+from pyraft.core.leader import leader
+from pyraft.core.leader.membership import MembershipChanges
+from pyraft.core.replication.replicator import Replicator
+from pyraft.core.roles import candidate
+from pyraft.core.rules.election import Ballot, LogPosition, Newborn
+from pyraft.errors import ConfigError
+from pyraft.log import Log, LogType
+from pyraft.testing import SimCluster, Violation
+from pyraft.testing.checkers.availability import can_elect
+from pyraft.testing.checkers.state import Seen
+from pyraft.testing.faults import Crash
+from pyraft.testing.faults.episodes import Episodes, actions, scripts
+from pyraft.testing.faults.episodes.stage import Loss, Stage
+from pyraft.testing.faults.restore import restore
+from pyraft.testing.runner.options import Options
+from pyraft.testing.scenario import FaultSpec, draw_scenario, run_scenario
+from tests.support.compiled_core import replaces_a_part
+
+QUICK = Config(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.05, trailing_logs=3)
+
+
+def told(cluster):
+    return [event[3] for event in cluster.scheduler.events if event[2] == "episode"]
+
+
+def play(story, servers=3, config=QUICK):
+    """Run ``story(stage, leader)`` on a thread of the simulation."""
+    with SimCluster(servers, 1, config=config) as cluster:
+        stage = Stage(cluster)
+        cluster.scheduler.spawn("story", lambda: story(stage, stage.aftermath.check_rest(stage.well))).join()
+
+
+# -- with the library as it is -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("story", scripts.STORIES, ids=lambda story: story.__name__)
+def test_a_story_ends_well(story, monkeypatch):
+    monkeypatch.setattr(scripts, "STORIES", {story: 1})
+    with SimCluster(3, 4, config=QUICK, faults=[Episodes(0.03, 0.001)]) as cluster:
+        cluster.client(rate=30)
+        cluster.run_until(lambda: told(cluster).count(story.__name__.replace("_", " ")) >= 3)
+        cluster.stop_faults()
+
+        assert not cluster.clients_wait
+        assert cluster.current_leader() is not None
+
+
+def lose_a_restore(stage, first, rng):
+    """The leader, and as many others as make no majority, stand on a state that the rest never hear of."""
+    cluster, others = stage.cluster, stage.followers(first)
+    informed = [first, *others[: (len(others) - 2) // 2]]
+    cluster.partition(informed)
+    restore(cluster, first, b'{"k0": "lost"}')
+    stage.wait(lambda: cluster.current_leader() not in (None, first), 5)
+    assert all(cluster.judge.is_lost(server) for server in informed)
+
+
+def remove_a_founder(stage, first, rng):
+    first.raft.remove_server(first.id).result(1)
+    assert stage.wait(lambda: stage.cluster.judge.roster.has_left(first), 5)
+
+
+def hear_of_the_loss(stage, first, rng):
+    lose_a_restore(stage, first, rng)
+    stage.cluster.heal()
+    assert stage.wait(lambda: not first.is_serving, 15)
+
+
+@pytest.mark.parametrize("loss", [lose_a_restore, hear_of_the_loss], ids=lambda story: story.__name__)
+@pytest.mark.parametrize(("servers", "before"), [(3, []), (5, []), (4, [remove_a_founder])])
+def test_servers_that_are_lost_with_a_restore_are_replaced_before_the_next_one(
+    servers, before, loss, monkeypatch
+):
+    with SimCluster(servers, 1, config=QUICK) as cluster:
+        fault = Episodes()
+        fault.begin(cluster, Random(0))
+        cluster.leader()
+        for story in [*before, loss]:
+            monkeypatch.setattr(scripts, "STORIES", {story: 1})
+            cluster.scheduler.spawn("story", partial(fault.strike, cluster, Random(0))).join()
+
+        assert cluster.judge.coverage["disk wiped"] == (servers - len(before) - 1) // 2
+        for server in cluster.judge.roster.member_servers():
+            assert server.is_serving and cluster.judge.holds_its_past(server)
+
+
+@pytest.mark.parametrize("servers", [1, 3])
+@pytest.mark.parametrize("beginning", scripts.BEGINNINGS, ids=lambda story: story.__name__)
+def test_a_cluster_begins_though_servers_die_of_it(beginning, servers):
+    with SimCluster(servers, 1, config=QUICK) as cluster:
+        cluster.scheduler.spawn("story", lambda: beginning(Stage(cluster), Random(0))).join()
+
+        assert cluster.judge.coverage["stopped between a ballot and new entries"]
+        assert cluster.leader().raft.barrier(1).result(1)
+
+
+def test_some_seeds_have_episodes_and_no_other_fault():
+    kinds = [[fault.kind for fault in draw_scenario(seed).faults] for seed in range(200)]
+
+    assert 30 < kinds.count(["episodes"]) == sum("episodes" in some for some in kinds) < 70
+
+
+def test_a_command_line_that_asks_for_them_gets_what_such_seeds_have():
+    asked = Options(faults=("episodes",))
+
+    assert asked.scenario(2) == draw_scenario(2)
+    assert asked.scenario(1).faults == draw_scenario(2).faults != draw_scenario(1).faults
+
+
+def test_they_are_refused_beside_another_fault():
+    with pytest.raises(ConfigError, match="'episodes' is judged as if nothing else went wrong"):
+        SimCluster(3, 1, faults=[Crash(), Episodes()])
+    with pytest.raises(ConfigError, match="give it a run of its own"):
+        Options(faults=("episodes", "crash")).scenario(1)
+
+
+def test_a_program_may_put_a_fault_beside_those_of_any_seed():
+    drawn = draw_scenario(2, servers=3, seconds=1.0)
+
+    result = run_scenario(replace(drawn, faults=(*drawn.faults, FaultSpec("crash", 0.2, 0.1))))
+
+    assert result.failure is None
+    assert {number for number, _ in result.strikes} == {1}
+
+
+def test_a_command_line_that_names_other_faults_gets_none_of_their_settings():
+    assert Options(faults=("crash",)).scenario(2).clients == draw_scenario(2, episodes=0).clients
+
+
+def test_the_fault_may_be_used_again_after_a_run_that_ended_in_the_middle_of_one():
+    fault = Episodes(0.03, 0.001)
+    with SimCluster(3, 1, config=QUICK, faults=[fault]) as cluster:
+        cluster.run_until(lambda: cluster.clients_wait)
+
+    with SimCluster(3, 1, config=QUICK, faults=[fault]) as cluster:
+        cluster.stop_faults()
+
+        assert cluster.now < 0.01
+
+
+def test_servers_with_long_timeouts_are_given_more_time():
+    slow = Config(heartbeat_timeout=10, election_timeout=10, leader_lease_timeout=5)
+
+    def story(stage, first):
+        server = actions.empty_server(stage)
+        stage.lose(server, Loss.CUT_OFF)
+        actions.add_voter(stage, first, server)
+        stage.pause(0.01)
+        stage.aftermath.check_rest(stage.well)
+        waited.append(stage.cluster.now)
+
+    waited = []
+    play(story, config=slow)
+
+    assert waited[0] > 100
+
+
+def test_clients_begin_nothing_while_they_wait():
+    with SimCluster(3, 1, config=QUICK) as cluster:
+        cluster.clients_wait = True
+        cluster.client(rate=50)
+        cluster.run(1)
+        assert not cluster.history
+
+        cluster.clients_wait = False
+        cluster.run(1)
+        assert cluster.history
+
+
+def test_a_run_of_them_is_the_same_each_time():
+    scenario = draw_scenario(2, seconds=1.0)
+    first, second = run_scenario(scenario), run_scenario(scenario)
+
+    assert scenario.faults[0].kind == "episodes"
+    assert (first.failure, first.digest) == (None, second.digest)
+
+
+# -- who can elect -----------------------------------------------------------------------------------
+
+
+def holding(*configurations, commit=0, newborn=None):
+    """A server whose log is these configurations; capitals are voters."""
+    seen = Seen()
+    for index, ids in enumerate(configurations, 1):
+        servers = [
+            Server(id.upper(), f"{id.upper()}:1", Suffrage.VOTER if id.isupper() else Suffrage.NONVOTER)
+            for id in ids
+        ]
+        seen.disk.append(
+            Log(index, 1, LogType.CONFIGURATION, encode_configuration(Configuration(tuple(servers))))
+        )
+    seen.commit, seen.ballot = commit, Ballot(1, None, newborn)
+    return seen
+
+
+@pytest.mark.parametrize(
+    ("servers", "can"),
+    [
+        pytest.param({"A": holding("ABC"), "B": holding("ABC")}, True, id="two of three"),
+        pytest.param({"A": holding("ABCD"), "B": holding("ABCD")}, False, id="two of four"),
+        pytest.param({"A": holding("ABc"), "C": holding("ABc")}, False, id="one has no vote"),
+        pytest.param({"B": holding("AB"), "C": holding("AB", "ABC")}, True, id="only the new voter knows"),
+        pytest.param(
+            {"B": holding("ABC", "ABCD"), "C": holding("ABC")}, False, id="the longer log needs more"
+        ),
+        pytest.param(
+            {"A": holding("AB", "B", commit=1), "B": holding("AB")}, True, id="the removed one stands"
+        ),
+        pytest.param({"A": holding("AB", "B", commit=2), "B": holding("AB")}, False, id="... until it knows"),
+        pytest.param(
+            {"A": holding("ABC"), "B": holding("ABC", newborn=Newborn(1, 5))}, False, id="a wiped one"
+        ),
+        pytest.param(
+            {"A": holding("ABC"), "B": holding(newborn=Newborn(1, 1, LogPosition(1, 1)))},
+            True,
+            id="a new one",
+        ),
+    ],
+)
+def test_who_can_elect(servers, can):
+    assert can_elect(servers) is can
+
+
+# -- with a library that is broken ---------------------------------------------------------------------
+
+
+@replaces_a_part
+def test_a_majority_without_a_leader_is_noticed(monkeypatch):
+    def story(stage, first):
+        monkeypatch.setattr(candidate, "is_elected", lambda members, votes: len(votes) == len(members.voters))
+        stage.lose(first, Loss.KILLED)
+        stage.aftermath.check_leader(stage.well)
+
+    with pytest.raises(Violation, match=r"I14: .* n\d, n\d are enough, and have no leader"):
+        play(story)
+
+
+def test_a_minority_need_not_have_one():
+    found = []
+
+    def story(stage, first):
+        for follower in stage.followers(first):
+            stage.lose(follower, Loss.MUTE)
+        found.append(stage.aftermath.check_leader(stage.well))
+
+    play(story)
+
+    assert found == [None]
+
+
+@replaces_a_part
+def test_a_leader_that_goes_for_an_old_message_is_noticed(monkeypatch):
+    def story(stage, first):
+        for _ in range(4):
+            stage.aftermath.check_leader(stage.well).raft.leadership_transfer().result(1)
+        monkeypatch.setattr(leader, "leaders_term", lambda rpc: 2**40)
+        stage.aftermath.check_office(stage.well, lambda: stage.echo(Random(1)))
+
+    with pytest.raises(Violation, match="office: .* none stayed"):
+        play(story)
+
+
+@replaces_a_part
+def test_a_question_that_a_deposed_leader_forgets_is_noticed(monkeypatch):
+    monkeypatch.setattr(MembershipChanges, "end", lambda changes, make_error: None)
+
+    def story(stage, first):
+        stage.lose(first, Loss.DEAF)
+        actions.add_voter(stage, first, actions.empty_server(stage))
+        stage.pause(0.01)
+        stage.aftermath.check_answers()
+
+    with pytest.raises(Violation, match=r"I11: .* a change of n\d has no answer"):
+        play(story)
+
+
+@replaces_a_part
+def test_a_member_that_is_left_behind_is_noticed(monkeypatch):
+    def story(stage, first):
+        away = stage.followers(first)[0]
+        stage.lose(away, Loss.KILLED)
+        first.raft.barrier(1).result(1)
+        monkeypatch.setattr(Replicator, "_wait_out", lambda self, seconds: stage.pause(100))
+        stage.pause(1)
+        stage.bring_back(away)
+        stage.aftermath.check_rest(stage.well)
+
+    with pytest.raises(Violation, match=r"rest: .* n\d has not applied entry"):
+        play(story)
+
+
+@replaces_a_part
+def test_a_start_that_waits_for_a_leader_to_finish_its_work_is_noticed(monkeypatch):
+    monkeypatch.setattr(node, "grow_up", lambda context: None)
+
+    def story(stage, first):
+        first.raft.barrier(1).result(1)
+        server = actions.empty_server(stage)
+        actions.add_voter(stage, first, server)
+        while stage.interrupt(server, 1):
+            pass
+
+    with pytest.raises(Violation, match="start: .* n4 has caught up with its past, and does not vote yet"):
+        play(story)
+
+
+@replaces_a_part
+def test_a_start_from_an_older_snapshot_is_noticed(monkeypatch):
+    with SimCluster(1, 1, config=replace(QUICK, trailing_logs=100)) as cluster:
+        raft = cluster.leader().raft
+        raft.barrier(1).result(1)
+        raft.snapshot().result(1)
+        monkeypatch.setattr(node, "restore_newest", lambda *arguments: None)
+
+        with pytest.raises(Violation, match="start: n1 has a snapshot of entry 3, and starts from 0"):
+            cluster.restart("n1")
+
+
+@replaces_a_part
+def test_a_term_that_is_begun_without_pre_votes_is_noticed(monkeypatch):
+    with SimCluster(3, 1, config=QUICK) as cluster:
+        alone = cluster.leader()
+        monkeypatch.setattr(candidate, "is_elected", lambda members, votes: True)
+        cluster.partition([alone])
+
+        with pytest.raises(
+            Violation, match=r"office: n\d begins term 3, and of .* only \['n\d'\] would vote"
+        ):
+            cluster.run(1)
+
+
+@replaces_a_part
+def test_a_candidate_that_only_says_it_was_sent_is_noticed(monkeypatch):
+    make = candidate.Candidate.__init__
+    monkeypatch.setattr(candidate.Candidate, "__init__", lambda self, context: make(self, context, True))
+    noticed = pytest.raises(Violation, match="says that it was told to stand in term 2: it was not")
+
+    with SimCluster(3, 1, config=replace(QUICK, pre_vote=False)) as cluster, noticed:
+        cluster.run(1)

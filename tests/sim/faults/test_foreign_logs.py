@@ -1,0 +1,81 @@
+"""Servers with another log than the cluster's are added in the simulator: the judge sees that nothing comes of it."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft.config import Config
+from pyraft.core.rules.election import Ballot
+from pyraft.core.rules.log_checksum import Lineage, Mark, encode_lineage
+from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
+from pyraft.log import Log
+from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
+from pyraft.testing import SimCluster
+from pyraft.testing.checkers.membership import StrangerWatch
+from pyraft.testing.faults.foreign_logs import DifferingEntry, OtherClustersDisk
+from tests.support.logs import entries
+
+SHORT_LOG = Config(snapshot_threshold=20, snapshot_interval=0.2, trailing_logs=3)
+
+
+@pytest.mark.parametrize("kind", [OtherClustersDisk, DifferingEntry])
+@pytest.mark.parametrize("config", [Config(), SHORT_LOG], ids=["whole log", "compacted log"])
+def test_a_server_with_another_log_is_refused_and_counted(kind, config):
+    with SimCluster(3, 2, config=config, faults=[kind(0.3, 0.7)]) as cluster:
+        cluster.client(rate=20)
+        cluster.run(4)
+        counted = sum(server.raft.metrics()["foreign_logs_total"] for server in cluster.servers.values())
+        cluster.check()  # which restarts them
+
+        assert counted
+        assert cluster.judge.coverage["another log refused"] > 5
+
+
+def test_a_leader_whose_old_entry_differs_leads_no_more_and_holds_nobody_up():
+    with SimCluster(3, 5) as cluster:
+        cluster.client(rate=20)
+        cluster.run(3)
+        odd = cluster.leader()
+        logs = list(cluster.judge.committed[1:])
+        old = logs[4]
+        logs[4] = Log(old.index, old.term, old.type, old.data[:-1] + b"!", old.extensions, old.appended_at)
+
+        cluster.start_with(odd, logs, [(BALLOT_KEY, encode_ballot(Ballot(logs[-1].term, odd.id)))])
+        answered = len(cluster.history)
+        cluster.run(5)
+
+        assert cluster.leader() is not odd
+        assert len(cluster.history) > answered + 20
+        assert cluster.judge.coverage["another log refused"]
+
+
+@pytest.mark.parametrize(
+    ("prev", "count", "is_right"), [(0, 1, True), (1, 2, True), (2, 2, False), (4, 1, False)]
+)
+def test_what_both_logs_hold_may_be_agreed_on(prev, count, is_right):
+    broken = []
+    watch = StrangerWatch(lambda number, text: broken.append(number), lambda situation: None)
+    watch.comes("n7", same=3)
+    header = RpcHeader("n4", "n4:7000")
+    request = AppendEntriesRequest(header, 9, prev, 1, entries("1" * 9)[prev : prev + count], 1)
+    heartbeat = AppendEntriesRequest(header, 9)
+
+    for each in (request, heartbeat):
+        watch.response_sent("n7:7000", "n4:7000", each, AppendEntriesResponse(header, 9, 5, True))
+
+    assert broken == ([] if is_right else ["I15", "I15"])
+
+
+@pytest.mark.parametrize(("marks", "is_right"), [((1, 2, 3), True), ((1, 2, 4), False), ((), False)])
+def test_a_heartbeat_names_the_log_as_it_was_when_the_leader_began_to_send_them(marks, is_right):
+    """The disk may have been changed since, for one that differs behind that."""
+    broken = []
+    watch = StrangerWatch(lambda number, text: broken.append(number), lambda situation: None)
+    watch.comes("n7", same=3)
+    header = RpcHeader("n4", "n4:7000")
+    lineage = encode_lineage(Lineage(0, tuple(Mark(entry, 1, 77) for entry in marks)))
+
+    heartbeat = AppendEntriesRequest(header, 9, lineage=lineage)
+    watch.response_sent("n7:7000", "n4:7000", heartbeat, AppendEntriesResponse(header, 9, 5, True))
+
+    assert broken == ([] if is_right else ["I15"])

@@ -1,0 +1,133 @@
+"""A real browser without a window, driven by Chromium's own protocol over two pipes."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from base64 import b64decode
+
+from tests.support.clusters import PATIENCE, eventually
+
+NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
+
+_OPTIONS = (
+    "--headless=new",
+    "--no-sandbox",  # tests may run as root, and it opens nothing but our own pages
+    "--disable-gpu",
+    "--disable-dev-shm-usage",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--no-first-run",
+    "--remote-debugging-pipe",
+)
+_LAUNCH = """
+import os, sys
+ours = [os.dup(int(number)) for number in sys.argv[1:3]]
+ours = [os.dup2(one, 50 + at) for at, one in enumerate(ours)]
+for at, one in enumerate(ours):
+    os.dup2(one, 3 + at)  # where Chromium looks for them
+os.execv(sys.argv[3], sys.argv[3:])
+"""
+
+
+def find_browser():
+    """Where Chromium is; None if there is none."""
+    return next(filter(None, map(shutil.which, NAMES)), None)
+
+
+class Browser:
+    """One window with one page."""
+
+    def __init__(self, home):
+        commands, ours = os.pipe()
+        answers, theirs = os.pipe()
+        command = [find_browser(), *_OPTIONS, f"--user-data-dir={home}", "about:blank"]
+        with (home / "output").open("wb") as output:
+            self._process = subprocess.Popen(
+                [sys.executable, "-c", _LAUNCH, str(commands), str(theirs), *command],
+                pass_fds=(commands, theirs),
+                stdout=output,
+                stderr=output,
+            )
+        os.close(commands)
+        os.close(theirs)
+        self._out, self._in = os.fdopen(ours, "wb", 0), os.fdopen(answers, "rb")
+        self._number = 0
+        self._session = None
+        self.complaints = []
+        pages = self._do("Target.getTargets")["targetInfos"]
+        page = next(one["targetId"] for one in pages if one["type"] == "page")
+        self._session = self._do("Target.attachToTarget", targetId=page, flatten=True)["sessionId"]
+        for name in ("Page", "Runtime", "Log"):
+            self._do(f"{name}.enable")
+
+    def _do(self, method, **parameters):
+        self._number += 1
+        message = {"id": self._number, "method": method, "params": parameters}
+        if self._session is not None:
+            message["sessionId"] = self._session
+        self._out.write(json.dumps(message).encode() + b"\0")
+        while True:
+            answer = self._read()
+            if answer.get("id") == self._number:
+                assert "error" not in answer, answer
+                return answer["result"]
+            if answer.get("method") in ("Runtime.exceptionThrown", "Log.entryAdded"):
+                self.complaints.append(answer["params"])
+
+    def _read(self):
+        text = bytearray()
+        while (byte := self._in.read(1)) != b"\0":
+            assert byte, "the browser has ended"
+            text += byte
+        return json.loads(text)
+
+    def open(self, address):
+        self._do("Page.navigate", url=address)
+
+    def look(self, program):
+        """What a JavaScript expression is now."""
+        found = self._do("Runtime.evaluate", expression=program, returnByValue=True, awaitPromise=True)
+        assert "exceptionDetails" not in found, found
+        return found["result"].get("value")
+
+    def text(self):
+        """All that can be read."""
+        return self.look("document.body?.innerText ?? ''")
+
+    def wait_for(self, text):
+        eventually(lambda: text in self.text(), f"the page says {text!r}")
+
+    def set_width(self, width, is_dark=False, height=900):
+        self._do(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=1,
+            mobile=width < 500,
+        )
+        scheme = {"name": "prefers-color-scheme", "value": "dark" if is_dark else "light"}
+        self._do("Emulation.setEmulatedMedia", features=[scheme])
+
+    def press(self, key, code):
+        for kind in ("keyDown", "keyUp"):
+            text = {"text": "\r"} if key == "Enter" and kind == "keyDown" else {}
+            self._do(
+                "Input.dispatchKeyEvent", type=kind, key=key, code=key, windowsVirtualKeyCode=code, **text
+            )
+
+    def type(self, text):
+        self._do("Input.insertText", text=text)
+
+    def picture(self, path):
+        data = self._do("Page.captureScreenshot", captureBeyondViewport=True)["data"]
+        path.write_bytes(b64decode(data))
+
+    def close(self):
+        self._out.close()
+        self._in.close()
+        self._process.terminate()
+        self._process.wait(PATIENCE)

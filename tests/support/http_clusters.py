@@ -1,0 +1,61 @@
+"""Clusters that clients reach with HTTP, in this process."""
+
+from __future__ import annotations
+
+import json
+from contextlib import ExitStack, contextmanager
+from http.client import HTTPConnection
+
+from pyraft.server import Server
+from tests.support.clusters import PATIENCE, config
+from tests.support.ports import free_ports
+
+
+@contextmanager
+def running(root, size=3, each=lambda id: {}, **options):
+    """Servers n1, n2, ..., all of them started; ``each`` has what only one of them gets."""
+    members = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(size), 1)}
+    with ExitStack() as stack:
+        yield [
+            stack.enter_context(
+                Server(
+                    root / id,
+                    id=id,
+                    address=address,
+                    clients="127.0.0.1:0",
+                    bootstrap=members,
+                    config=config(1.0),
+                    **options,
+                    **each(id),
+                )
+            )
+            for id, address in members.items()
+        ]
+
+
+class Answer:
+    def __init__(self, response):
+        self.status = response.status
+        self.headers = response.headers
+        self.body = response.read()
+
+    @property
+    def json(self):
+        return json.loads(self.body)
+
+    @property
+    def revision(self):
+        return int(self.headers["etag"].strip('"'))
+
+
+def ask(server, method, path, body=None, **headers):
+    """One request on a connection of its own."""
+    host, port = server.clients.rsplit(":", 1)
+    connection = HTTPConnection(host, int(port), timeout=PATIENCE)
+    try:
+        connection.request(
+            method, path, body, {name.replace("_", "-"): value for name, value in headers.items()}
+        )
+        return Answer(connection.getresponse())
+    finally:
+        connection.close()

@@ -1,0 +1,89 @@
+"""What servers that begin a cluster together say about each other's lists."""
+
+import pytest
+
+from pyraft.configuration import Configuration, Server, Suffrage
+from pyraft.core.roles.discovery import Arrival
+from pyraft.core.rules.bootstrap import cluster_exists, difference, disagreement, in_order, is_outsider
+from pyraft.core.rules.membership import Standing
+from tests.support.nodes import server
+
+OURS = Configuration.of_voters({"n1": "127.0.0.1:1", "n2": "b:1", "n3": "c:1"})
+
+
+def but(**changed):
+    """Our list with other addresses; None takes a server out."""
+    members = {server.id: server.address for server in OURS.servers} | changed
+    return Configuration.of_voters({id: address for id, address in members.items() if address})
+
+
+@pytest.mark.parametrize(
+    ("theirs", "says"),
+    [
+        (but(n3=None), "'n3' is missing there"),
+        (but(n4="d:1"), "'n4' is missing here"),
+        (but(n3=None, n4="c:1"), "'n3' is missing there; 'n4' is missing here"),
+        (but(n2="b.new:1"), "'n2' is at 'b.new:1' there and at 'b:1' here"),
+        (
+            but(n1="localhost:1"),
+            "'n1' is at 'localhost:1' there and at '127.0.0.1:1' here (one machine perhaps",
+        ),
+        (but(n1="[::1]:1"), "'n1' is at '[::1]:1' there and at '127.0.0.1:1' here (one machine perhaps"),
+        (
+            Configuration((*OURS.servers[:2], Server("n3", "c:1", Suffrage.NONVOTER))),
+            "'n3' is a nonvoter there and a voter here",
+        ),
+    ],
+)
+def test_every_difference_is_named_and_both_lists_are_shown(theirs, says):
+    text = difference(OURS, "n2", theirs)
+    assert says in text
+    for members in (OURS, theirs):
+        assert all(f"{server.id!r}: {server.address!r}" in text for server in members.servers)
+
+
+def test_the_order_of_a_list_is_no_difference():
+    theirs = Configuration(reversed(OURS.servers))
+    assert difference(OURS, "n2", theirs) is None
+    assert in_order(theirs) == OURS
+
+
+def test_who_has_no_list_or_does_not_say_it_does_not_disagree():
+    for silent in (
+        Standing(0, 0),
+        Standing(1, None),
+        Standing(0, 0, first_members=OURS),
+        Standing(1, 1, OURS),
+    ):
+        assert disagreement(OURS, "n2", silent) is None
+
+
+def test_a_list_counts_that_is_in_the_log_already_but_not_in_a_cluster_that_works():
+    assert disagreement(OURS, "n2", Standing(1, 1, but(n3=None)))
+    assert disagreement(OURS, "n2", Standing(0, 0, first_members=but(n3=None)))
+    assert disagreement(OURS, "n2", Standing(2, 2, but(n3=None))) is None
+    assert cluster_exists([Standing(0, 0), Standing(2, 2)])
+
+
+def test_an_outsider_is_one_whom_no_member_knows():
+    without, with_it = Standing(2, 5, but(n1=None)), Standing(2, 6, OURS)
+    assert is_outsider("n1", [without, Standing(0, 0, first_members=OURS)])
+    assert not is_outsider("n1", [without, with_it])
+    assert not is_outsider("n1", [Standing(5, None)])  # a Go server does not say who its members are
+    assert not is_outsider("n1", [])
+
+
+def test_who_has_heard_all_waits_for_nobody(caplog):
+    """What else is in the way, as a list that differs, is said by itself."""
+    caplog.set_level("INFO")
+    node = server()
+    node.spawn = lambda name, run: None
+    waiting = Arrival(node, Configuration.of_voters({"s1": "s1", "s2": "s2"}))
+    waiting._say_who_is_missing()
+    assert "waiting to hear from 1 more of s2" in caplog.text
+    caplog.clear()
+
+    waiting._heard["s2"] = Standing(0, 0)
+    waiting._say_who_is_missing()
+
+    assert not caplog.text

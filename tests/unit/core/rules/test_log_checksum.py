@@ -1,0 +1,282 @@
+"""The running checksum: the same for one log however it came, another one for another log, and found anywhere."""
+
+import itertools
+import random
+import sys
+
+import pytest
+
+from pyraft.configuration import Configuration, Server, encode_configuration
+from pyraft.core.rules.election import START_OF_LOG, LogPosition
+from pyraft.core.rules.log_checksum import Mark, add_to_checksum, contradiction, decode_lineage
+from pyraft.core.state.log_checksum import RunningChecksum
+from pyraft.core.state.node_log import NodeLog
+from pyraft.core.state.node_state import NodeState
+from pyraft.log import Log, LogType
+from pyraft.logstore import InmemStore
+from pyraft.runtime.compiled import is_compiled
+from pyraft.runtime.limits import Limits
+from tests.support.logs import entries
+
+TERMS = "1" * 50 + "2" * 90 + "3" * 60 + "4" * 120
+
+
+def written(logs, sizes=(1,)):
+    """A log that got ``logs`` in batches of these sizes, over and over."""
+    log, at, turn = NodeLog(InmemStore()), 0, 0
+    while at < len(logs):
+        size = sizes[turn % len(sizes)]
+        log.replace_suffix(logs[at : at + size])
+        at, turn = at + size, turn + 1
+    return log
+
+
+def differ(ours, theirs):
+    """What ``ours`` says to a request that names the lineage of ``theirs``, whole and at its end."""
+    lineage = decode_lineage(theirs.checksum.lineage(theirs.last))
+    return contradiction(ours.checksum.since, lambda mark: ours.mark_at(mark.entry), lineage)
+
+
+@pytest.mark.parametrize("sizes", [(1,), (2, 3), (64,), (100, 1, 7)])
+def test_one_log_has_one_checksum_in_whichever_batches_it_came(sizes):
+    logs = entries(TERMS)
+    log, expected = written(logs, sizes), 0
+
+    for index, entry in enumerate(logs, 1):
+        expected = add_to_checksum(expected, [entry])
+        assert log.checksum.at(index) == expected
+    assert [mark.entry for mark in log.checksum.marks] == [1, 2, 4, 8, 16, 32, 51, 64, 128, 141, 201, 256]
+    assert all(log.checksum.at(mark.entry) == mark.value for mark in log.checksum.marks)
+
+
+def changed(log, **changes):
+    values = {name: getattr(log, name) for name in ("index", "term", "type", "data", "extensions")}
+    return Log(**(values | changes))
+
+
+@pytest.mark.parametrize("change", [{"data": b"x"}, {"extensions": b"x"}, {"type": LogType.BARRIER}])
+def test_whatever_an_entry_means_counts_and_its_time_does_not(change):
+    logs = entries("1123")
+    other = [*logs[:2], changed(logs[2], **change), logs[3]]
+    later = [Log(log.index, log.term, log.type, log.data, log.extensions, 1_700_000_000) for log in logs]
+
+    assert differ(written(logs), written(other)).entry == 3
+    assert differ(written(logs), written(later)) is None
+
+
+def test_what_moves_from_one_entry_to_the_next_is_seen():
+    def pair(one, two):
+        return written([Log(1, 1, LogType.COMMAND, one), Log(2, 1, LogType.COMMAND, two)])
+
+    assert differ(pair(b"ab", b"c"), pair(b"a", b"bc"))
+
+
+def test_figure_7_is_no_other_log():
+    """Whatever followers of one cluster may hold, nobody takes them for strangers."""
+    drawn = ["1114455666", "111445566", "1114", "11144556666", "111445566677", "1114444", "11122233333"]
+    logs = [written(entries(each)) for each in drawn]
+
+    assert not any(differ(one, other) for one in logs for other in logs)
+
+
+def test_first_members_are_the_same_in_any_order_and_by_any_address():
+    def first(*servers):
+        return written([Log(1, 1, LogType.CONFIGURATION, encode_configuration(Configuration(servers)))])
+
+    one = first(Server("n1", "localhost:1"), Server("n2", "b:1"))
+
+    assert differ(one, first(Server("n2", "b:1"), Server("n1", "127.0.0.1:1"))) is None
+    assert differ(one, first(Server("n1", "localhost:1"), Server("n3", "b:1")))
+
+
+def test_a_suffix_that_is_replaced_leaves_nothing_behind():
+    log = written(entries("11122"), (2,))
+
+    log.replace_suffix(entries("333", 3))
+
+    assert log.checksum.at(5) == written(entries("11333")).checksum.at(5)
+    assert differ(log, written(entries("11333444"))) is None
+
+
+def test_it_is_the_same_after_a_restart_with_and_without_a_snapshot():
+    logs, store = entries(TERMS), InmemStore()
+    store.store_logs(logs)
+    before = NodeLog(store)
+    position = LogPosition(logs[199].term, 200)
+    described = before.checksum.upto(position)
+
+    assert NodeLog(store).checksum.at(320) == before.checksum.at(320)
+    store.delete_range(1, 190)
+    after = NodeLog(store, position, described)
+
+    assert after.checksum.at(320) == before.checksum.at(320)
+    assert after.checksum.marks == before.checksum.marks
+    assert after.checksum.since == 0
+
+
+def test_an_index_in_another_history_is_told_apart():
+    """A member that had lost the last entries went on in a new term, and came past them."""
+    logs = entries("11122222")
+    known = written(logs)
+    anew = written([*logs[:6], *entries("11122233333")[6:]])
+
+    assert [
+        known.checksum.history_at(index) == anew.checksum.history_at(index) for index in (0, 1, 6, 7, 8)
+    ] == [
+        True,
+        True,
+        True,
+        False,
+        False,
+    ]
+    assert known.checksum.history_at(0) == 0
+    assert known.checksum.history_at(7) == known.checksum.history_at(6) == known.checksum.at(4)
+
+
+def test_a_log_of_an_older_version_begins_to_count_where_it_can_and_accuses_nobody():
+    logs, store = entries(TERMS), InmemStore()
+    store.store_logs(logs)
+    whole = NodeLog(store)
+    store.delete_range(1, 190)
+
+    old = NodeLog(store, LogPosition(logs[199].term, 200))
+
+    assert old.checksum.since == 200
+    assert differ(old, whole) is None and differ(whole, old) is None
+    old.checksum.take_over(old.last, whole.checksum.lineage(old.last))
+    assert old.checksum.since == 0 and old.checksum.at(320) == whole.checksum.at(320)
+
+
+def test_values_are_found_again_however_long_the_log_is():
+    rng, log, values = random.Random(1), NodeLog(InmemStore()), {}
+    while log.last.index < 20_000:
+        first = log.last.index + 1
+        log.replace_suffix([Log(first + n, 1, LogType.COMMAND, b"%d" % n) for n in range(rng.randint(1, 9))])
+        values[log.last.index] = log.checksum.at(log.last.index)
+
+    assert len(log.checksum._points) < 2500
+    assert all(log.checksum.at(index) == values[index] for index in rng.sample(list(values), 200))
+
+
+@pytest.mark.parametrize("first", [900, 2000])
+def test_a_log_knows_what_it_stands_for_wherever_it_was_cut_off(first, monkeypatch):
+    monkeypatch.setattr(NodeLog, "limits", Limits(recent_entries=16))
+    logs = entries("1" * 3000)
+    log = written(logs[: first + 10])
+    log.snapshot = LogPosition(1, first)
+    while log.drop_prefix(first, 64):
+        pass
+
+    for entry in logs[first + 10 :]:
+        log.replace_suffix([entry])
+    for index in range(first, 3001, 50):
+        assert log.checksum.at(index) == add_to_checksum(0, logs[:index])
+
+
+@pytest.mark.parametrize("data", [b"", b"1234567", b"12345678" + b"x" * 19])
+def test_what_is_no_lineage_says_nothing(data):
+    assert decode_lineage(data) is None
+    assert contradiction(0, lambda mark: Mark(1, 1, 1), decode_lineage(data)) is None
+
+
+def test_an_empty_log_has_nothing_to_say():
+    log = NodeLog(InmemStore())
+
+    assert log.checksum.name(START_OF_LOG) == b"" and differ(log, written(entries("12"))) is None
+
+
+def test_a_long_log_is_not_read_from_its_beginning_at_every_start(monkeypatch):
+    monkeypatch.setattr("pyraft.core.state.node_log.REMEMBER_EVERY", 100)
+    monkeypatch.setattr("pyraft.core.state.node_state.REMEMBER_EVERY", 100)
+    logs, store = entries(TERMS), InmemStore()
+    state = NodeState("n1", store, store)
+    for first in range(0, 320, 10):
+        state.log.replace_suffix(logs[first : first + 10])
+        state.advance_commit(first + 10)
+    read = []
+    monkeypatch.setattr(
+        store, "get_logs", lambda *range: read.append(range) or InmemStore.get_logs(store, *range)
+    )
+
+    again = NodeState("n1", store, store).log
+
+    assert again.checksum.at(320) == state.log.checksum.at(320)
+    assert again.checksum.marks == state.log.checksum.marks
+    assert min(first for first, *_ in read) == 301
+
+
+@pytest.mark.parametrize("index", [5, 6, 7])
+def test_a_replicator_gets_the_value_that_it_asked_for_while_the_leader_appends(index):
+    logs = entries("1" * 40)
+    checksum = RunningChecksum(lambda first, last, size: logs[first - 1 : last])
+    for log in logs[:7]:
+        checksum.append([log], 1)
+
+    class Appended(list):
+        """Grows whenever it was looked at, as if the main thread had the interpreter just then."""
+
+        def __getitem__(self, place):
+            found = super().__getitem__(place)
+            if place != -1:
+                self.append(super().__getitem__(-1)._replace(entry=99, value=99))
+            return found
+
+    checksum._points = Appended(checksum._points)
+
+    assert checksum.at(index) == add_to_checksum(0, logs[:index])
+
+
+def test_the_first_requests_after_a_start_need_no_more_than_a_piece_of_the_log(monkeypatch):
+    """Each compares somewhere in the middle; had it to read all up to there, it would time out on a busy machine."""
+    store, count = InmemStore(), 5000
+    NodeLog(store).replace_suffix(entries("1" * count))
+    log = NodeLog(store)
+    read = []
+    monkeypatch.setattr(
+        store, "get_logs", lambda *range: read.extend(found := InmemStore.get_logs(store, *range)) or found
+    )
+
+    for index in range(7, count, 700):
+        read.clear()
+        assert log.checksum.at(index) == add_to_checksum(0, entries("1" * index))
+        assert len(read) <= 512
+
+
+def at_line(number, work, meanwhile):
+    """Run ``work``, and ``meanwhile`` before its line of that number; whether it had so many."""
+    lines = itertools.count()
+
+    def trace(frame, event, argument):
+        if event == "line" and next(lines) == number:
+            meanwhile()
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        work()
+    finally:
+        sys.settrace(before)
+    return next(lines) > number
+
+
+@pytest.mark.skipif(is_compiled(), reason="compiled code does not say when a line begins")
+@pytest.mark.parametrize("held", ["snapshot", "main"])
+def test_a_snapshot_has_one_count_or_none_while_the_leaders_is_taken_over(held):
+    """Where the one begins with the values of the other, the next start takes its own cluster for another."""
+    logs = entries("1" * 40)
+    end, theirs = LogPosition(1, 40), written(logs).checksum
+
+    def described_with_a_switch_at(line):
+        ours, said = RunningChecksum(lambda first, last, size: logs[first - 1 : last]), []
+        ours.begin(LogPosition(1, 20), b"")
+        ours.append(logs[20:], 1)
+        own = ours.upto(end)
+        threads = [lambda: said.append(ours.upto(end)), lambda: ours.take_over(end, theirs.lineage(end))]
+        if not at_line(line, *(threads if held == "snapshot" else reversed(threads))):
+            return False
+        assert said[0] in (own, theirs.upto(end), b""), decode_lineage(said[0])
+        assert ours.upto(end) == theirs.upto(end) != own
+        return True
+
+    assert len(list(itertools.takewhile(described_with_a_switch_at, itertools.count()))) > 10

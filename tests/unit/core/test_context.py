@@ -1,0 +1,54 @@
+"""What the parts of one server share."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from pyraft.core.rules.election import LogPosition
+from pyraft.core.state.events import ConfigReloaded
+from pyraft.errors import RaftError
+from pyraft.futures import RaftFuture
+from tests.support.nodes import server
+
+
+@pytest.mark.parametrize("id", ["s1", "fe80::1%eth0"])
+def test_every_line_of_the_log_says_who_wrote_it(caplog, id):
+    node = server("1", term=3, id=id)
+
+    node.log.warning("with an argument=%d", 7)
+    node.log.warning("without")
+
+    who = f"[id={id} term=3 role=Follower]"
+    assert caplog.messages == [f"with an argument=7 {who}", f"without {who}"]
+    assert {record.filename for record in caplog.records} == {"test_context.py"}
+
+
+def test_who_hands_over_hears_in_time_that_nobody_took_it():
+    node, looked = server("1", term=3), []
+    node.inbox = SimpleNamespace(take=looked.append)  # nothing comes
+    handed_over = RaftFuture(node.runtime)
+    node.watch_transfer(handed_over, "s2", 3, deadline=1010.0)
+
+    assert node.take(1020.0) is None  # whatever a role itself waits for
+
+    node.notifier.stop()
+    node.notifier.run()
+    assert looked == [1010.0, 1020.0]
+    with pytest.raises(RaftError, match="s2 did not become leader in time"):
+        handed_over.result(0)
+
+
+def test_entries_that_new_settings_do_not_keep_go_without_another_snapshot():
+    node = server("1111111111", term=1, trailing_logs=100)
+    node.snapshots = SimpleNamespace(reconfigured=lambda: None)
+    node.state.log.snapshot = LogPosition(1, 8)
+    node.compact()
+    assert node.state.log.first_index == 1
+
+    node.inbox.put(ConfigReloaded(replace(node.config, trailing_logs=4)))
+    node.take(node.runtime.now())
+
+    assert node.state.log.first_index == 7

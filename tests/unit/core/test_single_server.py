@@ -1,0 +1,99 @@
+"""A server that is a cluster by itself leads at once: there is nobody whose silence it could wait for.
+
+Its timeouts are longer than any test, so whoever waits for one fails.
+"""
+
+from contextlib import contextmanager
+
+import pytest
+
+from pyraft import Config, Configuration, Raft, bootstrap_cluster
+from pyraft.configuration import Server, Suffrage
+from pyraft.core.roles.follower import Follower
+from pyraft.core.rpc_handlers import on_append_entries
+from pyraft.core.rules.election import Ballot, Newborn
+from pyraft.core.rules.membership import Configurations
+from pyraft.logstore import InmemStore
+from pyraft.snapshots import InmemSnapshotStore
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.nodes import PATIENCE, RecordingFSM, append_request, server, voters
+
+ALONE = voters("s1")
+WITH_NONVOTERS = Configuration((Server("s1", "s1"), Server("s2", "s2", Suffrage.NONVOTER)))
+LONG = {"heartbeat_timeout": 600.0, "election_timeout": 600.0}
+
+
+@contextmanager
+def running(store):
+    config, transport = Config(local_id="s1", **LONG), InmemTransport(InmemNetwork(), "s1")
+    with Raft(config, RecordingFSM(), store, store, InmemSnapshotStore(), transport) as raft:
+        yield raft
+
+
+@pytest.mark.parametrize("members", [ALONE, WITH_NONVOTERS], ids=["alone", "with a member that has no vote"])
+def test_it_leads_at_once_and_after_every_restart(members):
+    store, network = InmemStore(), InmemNetwork()
+    bootstrap_cluster(
+        Config(local_id="s1"), store, store, InmemSnapshotStore(), InmemTransport(network, "s1"), members
+    )
+
+    for count in range(1, 4):
+        with running(store) as raft:
+            assert raft.wait_for_leader(PATIENCE).id == "s1"
+            raft.apply(b"x").result(PATIENCE)
+            assert raft.term == count + 1
+
+
+def test_it_leads_at_once_when_a_running_server_begins_a_cluster():
+    with running(InmemStore()) as raft:
+        raft.bootstrap_cluster(ALONE).result(PATIENCE)
+
+        assert raft.wait_for_leader(PATIENCE).id == "s1"
+
+
+def test_it_leads_at_once_with_an_empty_directory(tmp_path):
+    transport = InmemTransport(InmemNetwork(), "s1")
+    with Raft.open(
+        tmp_path,
+        id="s1",
+        fsm=RecordingFSM(),
+        transport=transport,
+        bootstrap={"s1": "s1"},
+        config=Config(**LONG),
+    ) as raft:
+        assert raft.wait_for_leader(PATIENCE).id == "s1"
+
+
+def test_who_may_have_a_leader_waits_for_it():
+    """The server was one of two, and has not heard that the other's removal is committed: that one may lead."""
+    node = server("11", term=1, configuration=ALONE)
+    node.state.configurations = Configurations(ALONE, 2, voters("s1", "s2"), 0)
+    assert not node.state.is_alone
+
+    node.state.advance_commit(2)
+    assert node.state.is_alone
+
+
+@pytest.mark.parametrize("members", [voters("s1", "s2"), voters("s2"), Configuration()])
+def test_others_with_a_vote_are_waited_for(members):
+    assert not server(term=1, configuration=members).state.is_alone
+
+
+def test_a_sign_of_others_is_a_reason_to_wait():
+    node = server("1", term=1, configuration=ALONE)
+    follower = Follower(node)
+    follower._draw_patience()
+    assert follower._silent_too_long()
+
+    on_append_entries(node, append_request(2, prev=(1, 1)))
+    assert not follower._silent_too_long()
+
+
+def test_an_empty_disk_that_may_have_been_another_members_is_a_reason_to_wait():
+    node = server("1", term=1, configuration=ALONE)
+    node.state.save_ballot(Ballot(1, "s1", Newborn(1, 9)))
+    follower = Follower(node)
+    follower._draw_patience()
+    follower._since = node.runtime.now()
+
+    assert not follower._silent_too_long()

@@ -1,0 +1,52 @@
+"""How long a snapshot is sent to a peer."""
+
+import io
+from types import SimpleNamespace
+
+from pyraft.config import Config
+from pyraft.configuration import Configuration, Server
+from pyraft.core.replication.snapshot_sender import SnapshotSender
+from pyraft.core.state.leadership import Leadership, Session
+from pyraft.messages import InstallSnapshotResponse, RpcHeader
+from pyraft.snapshots import SnapshotMeta
+from tests.support.logs import node_log
+from tests.support.nodes import ClockRuntime
+
+HEADER = RpcHeader("n1", "n1.test:1")
+
+
+class Sending:
+    """A transport that asks, when a snapshot is half-way, if it is still wanted."""
+
+    def __init__(self, meanwhile):
+        self.meanwhile = meanwhile
+
+    def install_snapshot(self, peer, request, source, timeout, is_over):
+        self.meanwhile()
+        self.was_over = is_over()
+        return InstallSnapshotResponse(RpcHeader("n2", "n2.test:1"), 1, True)
+
+
+def is_given_up(meanwhile):
+    runtime, config = ClockRuntime(), Config(local_id="n1", election_timeout=1.0)
+    leadership = Leadership(1, 0, config)
+    session = Session(Server("n2", "n2.test:1"), leadership, runtime.now(), 1)
+    transport = Sending(lambda: meanwhile(runtime, session))
+    meta = SnapshotMeta("3", 3, 1, Configuration(), 1, size=5)
+    snapshots = SimpleNamespace(open_newest=lambda: (meta, io.BytesIO(b"state")))
+    SnapshotSender(runtime, HEADER, transport, session, snapshots, node_log("111")).send_newest(lambda: 0.0)
+    return transport.was_over
+
+
+def test_a_disk_that_stalls_for_a_moment_does_not_begin_it_anew():
+    """The only voter leads on, and would never get through to those who are to join."""
+
+    def stall(runtime, session):
+        session.leadership.write_began_at = runtime.now()
+        runtime.at += 3
+
+    assert not is_given_up(stall)
+
+
+def test_the_end_of_the_session_ends_it():
+    assert is_given_up(lambda runtime, session: session.end())

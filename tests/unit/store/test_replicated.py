@@ -1,0 +1,469 @@
+"""One's own class as a state machine."""
+
+import io
+import threading
+
+import msgpack
+import pytest
+
+from pyraft import (
+    CommandFailedError,
+    ConfigError,
+    CorruptStoreError,
+    FSMFailedError,
+    Log,
+    Raft,
+    Replicated,
+    Sessions,
+    command,
+    query,
+)
+from pyraft.store import answer_query, check_command, encode_call, read_answer
+from pyraft.store.extensions import do
+from pyraft.store.replicated_state import _pack, _unpack
+from pyraft.testing import SimCluster, check_fsm
+from tests.support.ports import free_addresses
+from tests.unit.store.logs import state_of
+
+
+class Accounts(Replicated):
+    def __init__(self):
+        self.balance = {}
+        self.seen = set()
+        self.latest = ("nobody", 0)
+
+    @command
+    def deposit(self, account: str, amount: int = 1, *, note: str = "") -> int:
+        if amount <= 0:
+            raise ValueError("nothing to deposit")
+        self.balance[account] = self.balance.get(account, 0) + amount
+        self.seen.add(account)
+        self.latest = (account, amount)
+        return self.balance[account]
+
+    @command
+    def move(self, source: str, target: str, amount: int):
+        self.balance[source] = self.balance.get(source, 0) - amount
+        return self.deposit(target, amount)
+
+    @command
+    def everything(self):
+        return self.balance
+
+    @command
+    def spoil(self, how: str):
+        if how == "object":
+            self.balance["x"] = object()
+        elif how == "result":
+            return object()
+        else:
+            self.other = threading.Lock()
+
+    @query
+    def total(self) -> int:
+        return sum(self.balance.values())
+
+    @query
+    def table(self):
+        return self.balance
+
+    @query
+    def wrong(self):
+        return self.deposit("ann")
+
+
+def apply(fsm, call, index=1, extensions=b""):
+    return fsm.apply(Log(index, 1, data=call, extensions=extensions))
+
+
+DEPOSIT = encode_call(Accounts.deposit, "ann", 5)
+
+
+def test_it_keeps_every_promise_of_a_state_machine():
+    calls = [
+        encode_call(Accounts.deposit, account, amount, note="hello")
+        for amount in range(-1, 4)
+        for account in ("ann", "bob", "ünal", "zoe")
+    ]
+    check_fsm(
+        Accounts,
+        [*calls, encode_call(Accounts.move, "bob", "ann", 2), encode_call(Accounts.everything), b"junk"],
+    )
+
+
+def test_calls_have_the_format_that_logs_keep():
+    assert msgpack.unpackb(DEPOSIT) == [1, "deposit", ["ann", 5, ""]]
+    assert encode_call(Accounts.deposit, amount=5, account="ann") == DEPOSIT
+    assert apply(Accounts(), msgpack.packb([1, "deposit", ["ann", 5]])) == 5
+
+
+def test_raising_is_an_answer_on_every_server_alike():
+    accounts, wrong = Sessions(Accounts()), encode_call(Accounts.deposit, "ann", -5)
+
+    with pytest.raises(ValueError, match="nothing to deposit"):
+        apply(accounts, wrong)
+    with pytest.raises(CommandFailedError, match="nothing to deposit") as caught:
+        read_answer(apply(accounts, wrong, extensions=do()))
+
+    assert caught.value.kind == "ValueError"
+
+
+def test_a_result_is_a_copy_and_one_that_cannot_be_sent_says_so():
+    accounts = Accounts()
+    apply(accounts, DEPOSIT)
+    before = apply(accounts, encode_call(Accounts.everything))
+    apply(accounts, DEPOSIT)
+
+    assert before == {"ann": 5}
+    with pytest.raises(CommandFailedError, match="applied, but its result, of type object"):
+        apply(accounts, encode_call(Accounts.spoil, "result"))
+
+
+def test_queries_are_answered_on_any_thread_and_commands_are_no_queries():
+    accounts = Sessions(Accounts())
+    apply(accounts, DEPOSIT)
+
+    assert read_answer(answer_query(accounts, encode_call(Accounts.total))) == 5
+    assert read_answer(answer_query(accounts, encode_call(Accounts.table))) == {"ann": 5}
+    for other in (DEPOSIT, b"junk", msgpack.packb([1, "total", [7]]), msgpack.packb([1, "__init__", []])):
+        with pytest.raises(CommandFailedError, match="no such query"):
+            read_answer(answer_query(accounts, other))
+
+
+def test_a_query_that_changes_something_is_told_what_is_wrong():
+    accounts = Accounts()
+    apply(accounts, DEPOSIT)
+
+    with pytest.raises(CommandFailedError, match="change the state of this server alone"):
+        read_answer(answer_query(accounts, encode_call(Accounts.wrong)))
+    assert accounts.total() == 5
+
+
+def test_values_that_no_snapshot_keeps_are_refused_where_they_appear():
+    accounts = Accounts()
+
+    with pytest.raises(ConfigError, match="other is to be lock"):
+        apply(accounts, encode_call(Accounts.spoil, "attribute"))
+    apply(accounts, encode_call(Accounts.spoil, "object"))
+    with pytest.raises(ConfigError, match="balance cannot be kept: object is no plain value"):
+        accounts.snapshot()
+
+
+def test_every_plain_value_is_after_a_restart_what_it_was():
+    values = [
+        None,
+        True,
+        1.5,
+        "ü\ud800",
+        b"\xff",
+        10**40,
+        -(1 << 70),
+        (1, (2, [3])),
+        {1: {"a"}, (1, 2): frozenset("ab")},
+    ]
+    one, other = Accounts(), Accounts()
+    one.values = values
+
+    other.restore(io.BytesIO(one.snapshot()))
+
+    assert other.values == values
+    assert [type(value) for value in other.values] == [type(value) for value in values]
+
+
+def test_a_new_attribute_begins_as_the_new_version_says_whatever_was_there():
+    class Newer(Accounts):
+        def __init__(self):
+            super().__init__()
+            self.closed = []
+
+    old, new = Accounts(), Newer()
+    apply(old, DEPOSIT)
+    new.closed.append("ann")
+    new.restore(io.BytesIO(old.snapshot()))
+    new.closed.append("bob")
+    new.restore(io.BytesIO(old.snapshot()))
+
+    assert (new.balance, new.closed) == ({"ann": 5}, ["ann"])
+
+
+def test_a_command_called_on_the_object_of_a_server_changes_nothing():
+    accounts = Accounts()
+    assert accounts.deposit("ann", 1) == 1  # as in a test of the class alone
+    apply(accounts, DEPOSIT)
+
+    with pytest.raises(ConfigError, match="this server alone"):
+        accounts.deposit("ann", 1)
+
+    assert accounts.total() == 6
+
+
+def test_a_server_that_had_no_command_yet_keeps_its_object_from_callers_too():
+    with SimCluster(servers=1, seed=1, fsm=Accounts) as cluster:
+        server = cluster.leader()
+        cluster.run_until(lambda: server.raft.applied_index > 0)
+        with pytest.raises(ConfigError, match="this server alone"):
+            server.fsm.deposit("ann", 1)
+        assert cluster.apply(DEPOSIT) == 5
+
+
+def test_a_server_that_does_not_know_a_command_stops_and_names_the_cure():
+    class Older(Replicated):
+        pass
+
+    with SimCluster(servers=1, seed=1, fsm=Older) as cluster:
+        with pytest.raises(FSMFailedError, match="update this server") as caught:
+            cluster.apply(DEPOSIT)
+        assert "deposit" in str(caught.value)
+        assert "give it the method back" in str(caught.value)
+
+
+def test_a_query_that_is_sent_as_a_command_is_refused_and_stops_nobody():
+    accounts, question = Accounts(), encode_call(Accounts.total)
+    with pytest.raises(CommandFailedError, match="is a @query") as caught:
+        apply(accounts, question)
+    assert not accounts.is_fatal(caught.value)
+    with pytest.raises(ConfigError, match="is a @query"):
+        check_command(Sessions(Accounts()), question)
+    assert msgpack.unpackb(question) == [1, "total", []]  # as all versions read it
+
+
+def test_a_default_is_a_new_value_for_each_call_of_an_older_program():
+    class Tags(Replicated):
+        def __init__(self):
+            self.of = {}
+
+        @command
+        def tag(self, name: str, tags: list = []):  # noqa: B006
+            self.of.setdefault(name, tags).append(name)
+            return self.of[name]
+
+    one = Tags()
+    for name in ("a", "b"):  # before it had a second parameter
+        assert apply(one, msgpack.packb([1, "tag", [name]])) == [name]
+
+
+@pytest.mark.parametrize(
+    "data", [b"junk", msgpack.packb([1, "deposit"]), msgpack.packb([True, "deposit", ["a"]])]
+)
+def test_what_is_no_call_is_answered(data):
+    with pytest.raises(CommandFailedError) as caught:
+        apply(Accounts(), data)
+    assert caught.value.kind == "BadCommand"
+
+
+def test_what_servers_do_not_know_can_be_refused_before_the_log():
+    accounts = Sessions(Accounts())
+
+    check_command(accounts, DEPOSIT)
+    for wrong in (
+        [1, "steal", []],
+        [1, "deposit", []],
+        [1, "total", []],
+        [1, "deposit", ["a", 1, "", 2]],
+        [2],
+    ):
+        with pytest.raises(ConfigError):
+            check_command(accounts, msgpack.packb(wrong))
+
+
+def test_calls_that_do_not_fit_are_refused_where_they_are_made():
+    for wrong in (
+        lambda: encode_call(Accounts.deposit),
+        lambda: encode_call(Accounts.deposit, "ann", 1, "note"),
+        lambda: encode_call(Accounts.deposit, {"ann"}),
+        lambda: encode_call(Accounts().deposit, "ann"),
+        lambda: encode_call(Accounts.__init__),
+    ):
+        with pytest.raises(ConfigError):
+            wrong()
+
+
+def test_classes_that_could_not_work_are_refused_when_they_are_written():
+    with pytest.raises(ConfigError, match="state machines need"):
+
+        class Hides(Replicated):
+            @command
+            def restore(self, source):
+                pass
+
+    with pytest.raises(ConfigError, match="mark it as one"):
+
+        class Unmarked(Accounts):
+            def deposit(self, account, amount=1, *, note=""):
+                pass
+
+    with pytest.raises(ConfigError, match="without async"):
+
+        @command
+        async def later(self):
+            pass
+
+    with pytest.raises(ConfigError, match="name its parameters"):
+
+        @command
+        def many(self, *arguments):
+            pass
+
+
+def test_a_simulated_cluster_takes_it_as_it_is():
+    with SimCluster(servers=3, seed=3, fsm=Accounts) as cluster:
+        assert [cluster.apply(DEPOSIT) for _ in range(3)] == [5, 10, 15]
+        cluster.crash(cluster.leader())
+        assert cluster.apply(DEPOSIT) == 20
+        cluster.revive_all()
+        cluster.check()
+
+
+def test_a_real_server_keeps_it(tmp_path):
+    members = {"n1": free_addresses(1)[0]}
+    for total in (5, 10):
+        with Raft.open(tmp_path, id="n1", address=members["n1"], fsm=Accounts(), bootstrap=members) as raft:
+            raft.wait_for_leader(30)
+            assert raft.apply(DEPOSIT).result(30) == total
+            raft.snapshot().result(30)
+
+
+def test_the_state_has_its_own_bytes_only():
+    with pytest.raises(CorruptStoreError, match="another state machine"):
+        Accounts().restore(io.BytesIO(b"{}"))
+    assert state_of(Accounts()) == state_of(Accounts())
+
+
+class Orders(Replicated):
+    """One order is in two places, as programs keep an index."""
+
+    def __init__(self):
+        self.by_id, self.by_customer = {}, {}
+        self.latest = None
+
+    @command
+    def place(self, id: int, customer: str):
+        order = {"id": id, "items": [], "tags": {"new"}}
+        order["in"] = (customer, order["items"])
+        self.latest = self.by_id[id] = order
+        self.by_customer.setdefault(customer, []).append(order)
+
+    @command
+    def add(self, id: int, item: str) -> int:
+        self.by_id[id]["items"].append(item)
+        self.by_id[id]["tags"].add(item)
+        return len(self.latest["items"]) + sum(len(one["in"][1]) for one in self.by_customer["ann"])
+
+
+def restored(fsm):
+    """Another server's, which got the snapshot."""
+    other = type(fsm)()
+    other.restore(io.BytesIO(state_of(fsm)))
+    return other
+
+
+def test_what_is_in_two_places_of_the_state_is_one_thing_after_a_restart_too():
+    one = Orders()
+    for id in (1, 2):
+        apply(one, encode_call(Orders.place, id, "ann"))
+    apply(one, encode_call(Orders.add, 1, "pen"))
+    other = restored(restored(one))
+
+    for id in (1, 2, 2):
+        call = encode_call(Orders.add, id, "ink")
+        assert apply(one, call) == apply(other, call)
+
+    assert state_of(one) == state_of(other)
+    assert other.latest == one.latest
+
+
+@pytest.mark.slow
+def test_a_set_of_any_size_comes_back():
+    large = {bytes(100 << 20)}  # more than msgpack reads without being told
+    one = Accounts()
+    one.seen = large
+
+    assert restored(one).seen == large
+
+
+def test_older_versions_read_what_is_in_two_places_and_go_on():
+    one = Orders()
+    apply(one, encode_call(Orders.place, 1, "ann"))
+    magic, state = state_of(one).split(b"\n", 1)
+    older = _unpack(state)  # as they do
+    order = {"id": 1, "items": [], "tags": {"new"}, "in": ("ann", [])}
+    assert older.pop("(places)")
+    assert older == {"by_id": {1: order}, "by_customer": {"ann": [order]}, "latest": order}
+
+    other = (
+        Orders()
+    )  # gets the snapshot of one that has applied something since, and kept what it did not know
+    older["latest"] = None
+    older["(places)"] = _unpack(state)["(places)"]
+    other.restore(io.BytesIO(magic + b"\n" + _pack(older)))
+    assert vars(other) == {**vars(one), "latest": None}
+
+
+def test_what_is_a_part_of_itself_is_refused():
+    one = Accounts()
+    one.balance["all"] = one.balance
+
+    with pytest.raises(ConfigError, match="the attribute balance cannot be kept"):
+        one.snapshot()
+
+
+class Odds(Replicated):
+    """Its state is where Python allows it, and not only where most programs have it."""
+
+    __slots__ = ("slot",)
+    of_class, prices, cache = [], {"tea": 2}, {}
+
+    def __init__(self):
+        self.slot = []
+        self.draft = "first"
+
+    @command
+    def change(self, word: str):
+        self.slot.append(word)
+        self.of_class.append(word)
+        self.cache[word] = object()
+        self.helper = word
+        if word == "done":
+            del self.draft
+
+    @query
+    def look(self):
+        return [self.slot, self.of_class, self.prices, self.helper, getattr(self, "draft", None)]
+
+    def helper(self):
+        """Hidden by an attribute of the same name."""
+
+
+def look_at(odds):
+    return read_answer(answer_query(odds, encode_call(Odds.look)))
+
+
+def test_every_attribute_is_state_wherever_python_keeps_it(monkeypatch):
+    monkeypatch.setattr(Odds, "of_class", [])  # as in a process of its own
+    one = Odds()
+    apply(one, encode_call(Odds.change, "pen"))
+    before, there = state_of(one), look_at(one)
+    apply(one, encode_call(Odds.change, "done"))
+    after, then = state_of(one), look_at(one)
+    assert there == [["pen"], ["pen"], {"tea": 2}, "pen", "first"]
+    assert then == [["pen", "done"], ["pen", "done"], {"tea": 2}, "done", None]
+
+    monkeypatch.setattr(Odds, "of_class", [])
+    monkeypatch.setattr(Odds, "prices", {"tea": 3})  # those of a new version
+    other = Odds()
+    other.restore(io.BytesIO(after))
+    assert look_at(other) == [*then[:2], {"tea": 3}, *then[3:]]
+    assert state_of(other) == after
+    other.restore(io.BytesIO(before))
+    assert look_at(other) == [*there[:2], {"tea": 3}, *there[3:]]
+
+
+def test_a_restore_takes_back_what_commands_did_to_the_class(monkeypatch):
+    monkeypatch.setattr(Odds, "of_class", [])
+    one = Odds()
+    empty = state_of(one)
+    apply(one, encode_call(Odds.change, "pen"))
+
+    one.restore(io.BytesIO(empty))
+
+    assert (one.of_class, one.slot) == ([], [])

@@ -1,0 +1,304 @@
+"""What is lent, to whom, in which order: the rules, and a model that checks them after every command."""
+
+import io
+import random
+
+import pytest
+
+from pyraft import CommandFailedError, ConflictError, Sessions, StateFullError, Store
+from pyraft.store import Holder, Lending, Loan, commands, read_answer, semaphores
+from pyraft.store.extensions import do, end_session, open_session
+from tests.unit.store.logs import state_of
+from tests.unit.store.test_sessions import Cluster
+
+
+class Clients(Cluster):
+    """Sends commands of sessions and counts their numbers."""
+
+    def __init__(self):
+        super().__init__(Sessions(Store()))
+        self.numbers = {}
+
+    @property
+    def store(self):
+        return self.fsm.fsm
+
+    def open(self):
+        session = self.ask(open_session(10))
+        self.numbers[session] = 0
+        return session
+
+    def send(self, session, command):
+        if session:
+            self.numbers[session] += 1
+        number = self.numbers.get(session, 0)
+        return self.ask(do(session, number, number), command)
+
+
+@pytest.fixture
+def clients():
+    return Clients()
+
+
+def test_a_lock_goes_from_one_to_the_next_in_the_order_of_asking(clients):
+    ann, bob, cid = clients.open(), clients.open(), clients.open()
+
+    first = clients.send(ann, commands.take("door", 1, b"ann"))
+    second = clients.send(bob, commands.take("door", 1, b"bob"))
+    third = clients.send(cid, commands.take("door", 1, b"cid"))
+    assert (first, second, third) == ([4, 4, b"", 1], [5, 0, b"", 0], [6, 0, b"", 0])
+    assert clients.store.holders("door") == [Holder(b"ann", 4)]
+    assert clients.store.waiting("door") == 2
+
+    assert clients.send(ann, commands.back("door", 4)) is True
+    assert clients.store.loans(bob) == [Loan("door", 5, 7, b"", 2)]
+    assert clients.store.loans(ann) == clients.store.loans(cid) == []
+
+
+def test_people_see_first_what_most_wait_for(clients):
+    ann, bob = clients.open(), clients.open()
+    for name in ("free", "busy", "wanted"):
+        clients.send(ann, commands.take(name, 2, b"ann"))
+    for _ in range(3):
+        clients.send(bob, commands.take("busy", 2, b"bob"))
+    clients.send(bob, commands.stock("queue", b"1"))
+
+    busy, *others = clients.store.busiest(most_people=1)
+
+    assert busy == Lending(
+        "busy", 2, 0, 2, 2, [semaphores.Asker(ann, b"ann")], [semaphores.Asker(bob, b"bob")]
+    )
+    assert [(one.shelf, one.slots, one.free, one.lent) for one in others] == [
+        ("free", 2, 1, 1),
+        ("queue", 0, 1, 0),
+        ("wanted", 2, 1, 1),
+    ]
+    assert [one.shelf for one in clients.store.busiest(limit=1)] == ["busy"]
+
+
+def test_two_that_ask_in_one_session_exclude_each_other(clients):
+    ann = clients.open()
+
+    clients.send(ann, commands.take("door", 1))
+
+    assert clients.send(ann, commands.take("door", 1))[1] == 0
+
+
+def test_so_many_have_it_as_there_are_slots_and_all_must_agree_on_them(clients):
+    sessions = [clients.open() for _ in range(3)]
+
+    tokens = [clients.send(session, commands.take("pool", 2))[1] for session in sessions]
+
+    assert [token > 0 for token in tokens] == [True, True, False]
+    for command in (commands.take("pool", 3), commands.take("pool"), commands.stock("pool", b"x")):
+        with pytest.raises(CommandFailedError, match="a lock that 2 may have") as caught:
+            clients.send(sessions[0], command)
+        assert caught.value.kind == "WrongShelf"
+
+
+def test_the_end_of_a_session_takes_it_out_of_every_line_and_gives_back_what_it_had(clients):
+    ann, bob = clients.open(), clients.open()
+    clients.send(ann, commands.take("a", 1))
+    clients.send(ann, commands.take("a", 1))
+    clients.send(bob, commands.take("a", 1))
+    clients.send(bob, commands.take("b", 1))
+    waiting = clients.send(ann, commands.take("b", 1))[0]
+
+    clients.ask(end_session(ann))
+
+    assert [loan.shelf for loan in clients.store.loans(bob)] == ["a", "b"]
+    assert clients.store.waiting("a") == clients.store.waiting("b") == 0
+    assert clients.send(bob, commands.back("b", waiting)) is False  # another's, and over
+
+
+def test_a_lock_that_nobody_has_or_wants_is_forgotten(clients):
+    ann = clients.open()
+    empty = clients.store.sizes()
+    ticket, *_ = clients.send(ann, commands.take("door", 1))
+    clients.send(ann, commands.back("door", ticket))
+
+    assert clients.store.sizes() == empty
+    assert clients.send(ann, commands.take("door", 7))[1] > 0
+
+
+def test_items_go_out_in_order_come_back_to_their_place_and_end_when_done(clients):
+    ann, bob = clients.open(), clients.open()
+    for item in (b"one", b"two", b"three"):
+        clients.send(0, commands.stock("mails", item))
+    one = clients.send(ann, commands.take("mails"))
+    two = clients.send(bob, commands.take("mails"))
+    assert (one[2:], two[2:]) == ([b"one", 1], [b"two", 1])
+
+    assert clients.send(ann, commands.back("mails", one[0])) is True
+    assert clients.send(bob, commands.done("mails", two[0])) is True
+    assert clients.send(bob, commands.done("mails", two[0])) is False
+    assert clients.send(bob, commands.done("mails", one[0])) is False
+
+    again = clients.send(bob, commands.take("mails"))
+    assert again[2:] == [b"one", 2]
+    clients.ask(end_session(bob))
+    assert clients.send(ann, commands.take("mails"))[2:] == [b"one", 3]
+
+
+def test_what_a_session_had_is_not_lent_to_it_again_while_it_ends(clients):
+    ann, bob = clients.open(), clients.open()
+    clients.send(0, commands.stock("mails", b"one"))
+    for session in (ann, ann, bob):
+        clients.send(session, commands.take("mails"))
+
+    clients.ask(end_session(ann))
+
+    assert [loan.attempt for loan in clients.store.loans(bob)] == [2]
+
+
+def test_who_waits_at_an_empty_queue_gets_the_next_item(clients):
+    ann = clients.open()
+    ticket = clients.send(ann, commands.take("mails"))[0]
+
+    index = clients.send(0, commands.stock("mails", b"one"))
+
+    assert clients.store.loans(ann) == [Loan("mails", ticket, index, b"one", 1)]
+
+
+def test_nothing_is_lent_to_nobody(clients):
+    with pytest.raises(CommandFailedError) as caught:
+        clients.send(0, commands.take("door", 1))
+    assert caught.value.kind == "NeedsSession"
+
+
+def test_lines_have_an_end(clients, monkeypatch):
+    monkeypatch.setattr("pyraft.store.store.MOST_TICKETS", 3)
+    ann = clients.open()
+    for _ in range(3):
+        clients.send(ann, commands.take("door", 1))
+
+    with pytest.raises(StateFullError, match="tickets"):
+        clients.send(ann, commands.take("other", 1))
+
+
+def test_a_lock_with_many_slots_takes_no_room(clients):
+    ann = clients.open()
+    clients.send(ann, commands.take("door", commands.MOST_SLOTS))
+
+    assert len(state_of(clients.fsm)) < 300
+
+
+class Model:
+    """Who should have what, written as plainly as possible."""
+
+    def __init__(self):
+        self.locks, self.queue, self.line, self.lent = {}, [], [], {}
+        self.token = {}
+
+    def settle(self, index):
+        for name, (slots, line, lent) in list(self.locks.items()):
+            while line and len(lent) < slots:
+                lent[line.pop(0)] = index
+            if not line and not lent:
+                del self.locks[name]
+        while self.line and self.queue:
+            place, content, attempt = min(self.queue)
+            self.queue.remove((place, content, attempt))
+            self.lent[self.line.pop(0)] = (place, content, attempt, index)
+            assert self.token.get(place, 0) < index, "the tokens of an item grow"
+            self.token[place] = index
+
+    def end(self, name, ticket, is_done):
+        if name == "q":
+            if ticket in self.line:
+                self.line.remove(ticket)
+            elif ticket in self.lent:
+                place, content, attempt, _ = self.lent.pop(ticket)
+                if not is_done:
+                    self.queue.append((place, content, attempt + 1))
+        elif name in self.locks:
+            _, line, lent = self.locks[name]
+            if ticket in line:
+                line.remove(ticket)
+            lent.pop(ticket, None)
+
+    def loans(self, owner):
+        found = [("q", ticket, one[3], one[1], one[2]) for ticket, one in self.lent.items()]
+        for name, (_, _, lent) in self.locks.items():
+            found += [(name, ticket, token) for ticket, token in lent.items()]
+        table = {}
+        for loan in sorted(found):
+            table.setdefault(owner[loan[1]], []).append(loan)
+        return table
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_shelves_do_what_a_simple_model_does(seed):
+    rng, clients, model = random.Random(seed), Clients(), Model()
+    slots, owner, sessions = {"a": 1, "b": 3}, {}, []
+    for _ in range(700):
+        if len(sessions) < 5:
+            sessions.append(clients.open())
+        session, kind = rng.choice(sessions), rng.random()
+        mine = [ticket for ticket, who in owner.items() if who[0] == session]
+        if kind < 0.35:
+            name = rng.choice(["a", "b", "q"])
+            answer = clients.send(session, commands.take(name, slots.get(name, 0)))
+            ticket = clients.index
+            assert answer[0] == ticket
+            owner[ticket] = (session, name)
+            if name == "q":
+                model.line.append(ticket)
+            else:
+                model.locks.setdefault(name, (slots[name], [], {}))[1].append(ticket)
+        elif kind < 0.5:
+            clients.send(0, commands.stock("q", b"%d" % clients.index))
+            model.queue.append((clients.index, b"%d" % (clients.index - 1), 1))
+        elif kind < 0.95:
+            if not owner:
+                continue
+            ticket = rng.choice(mine or list(owner))
+            is_done = rng.random() < 0.5
+            (whose, name), make = owner[ticket], commands.done if is_done else commands.back
+            assert clients.send(session, make(name, ticket)) is (whose == session)
+            if whose == session:
+                model.end(name, ticket, is_done)
+                del owner[ticket]
+        else:
+            clients.ask(end_session(session))
+            sessions.remove(session)
+            for ticket in mine:
+                model.end(owner[ticket][1], ticket, False)
+                del owner[ticket]
+        model.settle(clients.index)
+        if rng.random() < 0.05:
+            clients.fsm.restore(io.BytesIO(state_of(clients.fsm)))
+
+        wanted = model.loans({ticket: whose for ticket, (whose, _) in owner.items()})
+        for one in sessions:
+            loans = [
+                tuple(loan) if loan.shelf == "q" else tuple(loan)[:3] for loan in clients.store.loans(one)
+            ]
+            assert loans == wanted.get(one, [])
+        assert clients.store.sizes().tickets == len(owner)
+
+
+def test_everything_is_gone_in_the_end():
+    clients = Clients()
+    session = clients.open()
+    for number in range(50):
+        clients.send(0, commands.stock("q", b"x" * number))
+        clients.send(session, commands.take("q"))
+        clients.send(session, commands.take("door", 1))
+    for loan in clients.store.loans(session):
+        clients.send(session, commands.done(loan.shelf, loan.ticket))
+    clients.ask(end_session(session))
+
+    assert clients.store.sizes() == Store().sizes()
+    assert read_answer(clients.answer(do(), commands.write({}, ["none"]))) == 0
+    assert semaphores.Shelves().captured() == []
+
+
+def test_a_conflict_over_very_many_long_keys_is_told_as_one(clients):
+    """The answer would be too large, and would say that the command was applied."""
+    ann = clients.open()
+    expect = {f"{number:04}".ljust(1024, "x"): 7 for number in range(2000)}
+    with pytest.raises(ConflictError) as refused:
+        clients.send(ann, commands.write({"x": b"1"}, expect=expect))
+    assert refused.value.found == dict.fromkeys([*expect][:1000], 0)
+    assert clients.store.get("x") is None

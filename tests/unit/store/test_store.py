@@ -1,0 +1,315 @@
+"""The Store: revisions, expectations, order, and what it shows to others while it changes."""
+
+import io
+import random
+import sys
+import threading
+
+import pytest
+
+from pyraft import CommandFailedError, ConfigError, ConflictError, CorruptStoreError, StateFullError, Store
+from pyraft.store import Entry, commands
+from pyraft.testing import SimCluster, check_fsm
+from tests.unit.store.logs import feed, state_of
+
+write, add = commands.write, commands.add
+
+EVERYTHING = [
+    write({"a": b"1", "b": b"2"}),
+    write({"a": b"3"}, expect={"a": 3, "c": 0}),
+    write({"a": b"4"}, expect={"a": 3}),
+    write({}, ["b", "none"]),
+    write({}, ["b"]),
+    write({"z": b""}, bound=True),
+    add("n", 5),
+    add("a", -9),
+    write({"text": b"one"}),
+    add("text"),
+    b"none",
+    commands.stock("q", b"item"),
+    commands.stock("q", b"other"),
+    commands.take("q"),
+    *(write({f"many/{number * 7 % 50}": b"x"}) for number in range(40)),
+]
+
+
+def test_it_keeps_every_promise_of_a_state_machine():
+    # With a name it would be tried in processes of its own, too: test_sessions.py does that.
+    check_fsm(lambda: Store(), EVERYTHING)
+
+
+def test_the_revision_of_a_key_is_the_index_of_its_last_write():
+    store = Store()
+
+    assert feed(store, write({"a": b"1", "b": b"2"}), write({"a": b"3"}), first=7) == [7, 8]
+
+    assert store.get("a") == Entry("a", b"3", 8)
+    assert store.get("b") == Entry("b", b"2", 7)
+    assert store.get("c") is None
+
+
+def test_a_write_happens_as_a_whole_or_not_at_all():
+    store = Store()
+    feed(store, write({"a": b"1", "b": b"2"}), first=7)
+
+    (conflict,) = feed(store, write({"a": b"9", "c": b"9"}, ["b"], {"a": 7, "b": 6, "d": 3}), first=8)
+
+    assert isinstance(conflict, ConflictError)
+    assert conflict.found == {"b": 7, "d": 0}
+    assert [entry.value for entry in store.page().entries] == [b"1", b"2"]
+    assert feed(store, write({"a": b"9"}, ["b"], {"a": 7, "b": 7, "d": 0}), first=9) == [9]
+    assert store.page().entries == [Entry("a", b"9", 9)]
+
+
+def test_the_answer_to_a_delete_says_whether_there_was_something():
+    store = Store()
+    feed(store, write({"a": b"1"}), first=1)
+
+    assert feed(store, write({}, ["a"]), write({}, ["a"]), write({}, [], {"a": 0}), first=2) == [2, 0, 4]
+
+
+def test_numbers_are_added_up_and_nothing_else_is():
+    store = Store()
+
+    answers = feed(
+        store, add("n"), add("n", 41), write({"t": b" 7"}), add("t"), add("n", (1 << 63) - 1), first=1
+    )
+
+    assert answers[:2] == [1, 42]
+    assert store.get("n").value == b"42"
+    assert [answer.kind for answer in answers[3:]] == ["NotANumber", "NotANumber"]
+
+
+def test_pages_follow_each_other_in_order_whatever_was_written_when():
+    store, model, rng = Store(), {}, random.Random(5)
+    for index in range(1, 4001):
+        key = f"{rng.choice('abc')}/{rng.randrange(1500)}"
+        if rng.random() < 0.3:
+            feed(store, write({}, [key]), first=index)
+            model.pop(key, None)
+        else:
+            feed(store, write({key: b"x"}), first=index)
+            model[key] = index
+
+    for prefix in ("", "b/", "b/1", "d"):
+        seen, after, more = [], "", True
+        while more:
+            page = store.page(prefix, after, limit=97)
+            seen += [(entry.key, entry.revision) for entry in page.entries]
+            after, more = page.entries[-1].key if page.entries else "", page.more
+        assert seen == sorted(item for item in model.items() if item[0].startswith(prefix))
+
+
+def test_a_page_ends_before_it_is_too_large_and_has_one_key_at_least():
+    store = Store()
+    feed(store, write({"a": b"x" * 9000, "b": b"", "c": b"x" * 9000}), first=1)
+
+    assert [entry.key for entry in store.page(most_bytes=10).entries] == ["a"]
+    assert [entry.key for entry in store.page(most_bytes=10_000).entries] == ["a", "b"]
+    assert store.page(most_bytes=10_000).more
+
+
+def test_a_page_is_of_one_index_while_commands_go_on():
+    store, torn = Store(), []
+    feed(store, write({"a": b"0", "b": b"0"}), first=1)
+    over = threading.Event()
+
+    def read():
+        while not over.is_set():
+            page = store.page()
+            if len({entry.value for entry in page.entries}) > 1 or page.entries[0].revision != page.index:
+                torn.append(page)
+            first, second = store.get("a"), store.get("b")
+            if second.revision < first.revision:
+                torn.append((first, second))
+
+    reader = threading.Thread(target=read)
+    reader.start()
+    for index in range(2, 3000):
+        feed(store, write({"a": b"%d" % index, "b": b"%d" % index}), first=index)
+    over.set()
+    reader.join()
+
+    assert not torn
+
+
+def test_a_full_store_refuses_what_makes_it_larger_and_nothing_else():
+    store = Store()
+    store.set_limit("store_bytes", 1000)
+    feed(store, write({"a": b"x" * 800}), first=1)
+
+    refused = feed(
+        store, write({"b": b"x"}), write({"a": b"x" * 900}), commands.stock("q", b""), add("n"), first=2
+    )
+    taken = feed(store, write({"a": b"x" * 700}), write({"b": b"x" * 600}, ["a"]), write({}, ["b"]), first=6)
+
+    assert [type(answer) for answer in refused] == [StateFullError] * 4
+    assert taken == [6, 7, 8]
+    assert store.sizes().bytes == 0
+
+
+class Follower:
+    """Has what a client has that follows changes."""
+
+    def __init__(self, prefix, most_bytes):
+        self.prefix, self.most_bytes, self.cursor = prefix, most_bytes, None
+        self.table, self.restarts = {}, 0
+
+    def look(self, store):
+        while (changes := store.changes(self.cursor, self.prefix, self.most_bytes)) is not None:
+            assert self.cursor is None or changes.index > self.cursor
+            self.cursor = changes.index
+            if changes.is_whole:
+                self.table = {}
+                self.restarts += 1
+            self.table.update(changes.puts)
+            for key in changes.deletes:
+                self.table.pop(key, None)
+
+
+@pytest.mark.parametrize("recent_bytes", [0, 600, 5000, 1 << 20])
+def test_who_follows_the_changes_has_the_same_state_however_small_the_ring(recent_bytes):
+    rng = random.Random(recent_bytes)
+    stores = [Store(recent_bytes=recent_bytes), Store(recent_bytes=recent_bytes // 2)]
+    followers = [Follower(prefix, size) for prefix in ("", "a", "nobody") for size in (0, 500, 1 << 20)]
+    for index in range(1, 1000):
+        keys = rng.sample([first + second for first in "abc" for second in "0123456789"], 4)
+        command = write(dict.fromkeys(keys[:3], b"%d" % index), keys[3:])
+        for store in stores:
+            feed(store, command, first=index)
+        if rng.random() < 0.01:
+            stores[0].restore(io.BytesIO(state_of(stores[0])))
+        for follower in followers:
+            if rng.random() < 0.1:
+                follower.look(rng.choice(stores))
+
+    for follower in followers:
+        follower.look(stores[0])
+        wanted = {entry.key: entry for entry in stores[0].page(follower.prefix).entries}
+        assert follower.table == wanted
+    assert (followers[0].restarts > 100) == (recent_bytes < 1000)
+
+
+def test_a_member_that_is_behind_has_nothing_new_for_who_saw_more():
+    store = Store()
+    feed(store, write({"a": b"1"}), first=5)
+
+    assert store.changes(5) is None
+    assert store.changes(9) is None
+    assert store.changes(None).is_whole
+
+
+def test_who_followed_before_an_older_state_was_restored_gets_all_of_it():
+    store, before, since = Store(), Follower("", 1 << 20), Follower("", 1 << 20)
+    feed(store, write({"a": b"old"}), first=4)
+    backup = state_of(store)
+    feed(store, write({"a": b"new", "b": b"new"}), first=5)
+    before.look(store)
+
+    store.restore(io.BytesIO(backup))
+    since.look(store)
+    feed(store, write({"c": b"later"}), first=9)
+    for follower in (before, since):
+        follower.look(store)
+        assert {key: entry.value for key, entry in follower.table.items()} == {"a": b"old", "c": b"later"}
+    assert (before.restarts, since.restarts) == (2, 1)
+
+
+def test_who_followed_before_an_older_state_was_restored_gets_it_although_nobody_writes():
+    store, follower = Store(), Follower("", 1 << 20)
+    feed(store, write({"a": b"old"}), first=4)
+    backup = state_of(store)
+    feed(store, write({"a": b"new"}), first=5)
+    follower.look(store)
+
+    store.restore(io.BytesIO(backup))
+    assert not store.reaches(follower.cursor)
+    changes = store.changes(follower.cursor)
+    assert changes.is_whole
+    assert (changes.puts["a"].value, changes.index) == (b"old", 4)
+    assert store.changes(changes.index) is None
+    assert store.changes(9) is None  # who has seen more than we ever had knows of a member that is further
+
+
+def test_who_was_behind_a_snapshot_that_was_restored_gets_the_whole_state():
+    """As a watch does whose member starts again, or is sent a snapshot, where nobody writes afterwards."""
+    store, restored, follower = Store(), Store(), Follower("", 1 << 20)
+    feed(store, write({"a": b"1", "b": b"1"}), first=1)
+    follower.look(store)
+    feed(store, write({"a": b"2"}, ["b"]), first=2)
+
+    restored.restore(io.BytesIO(state_of(store)))
+    follower.look(restored)
+    assert {key: entry.value for key, entry in follower.table.items()} == {"a": b"2"}
+
+
+def test_subscribers_hear_of_commands_and_restores_and_cannot_stop_them(caplog):
+    store, heard = Store(), []
+    store.subscribe(lambda: 1 / 0)
+    cancel = store.subscribe(lambda: heard.append(store.index))
+
+    feed(store, write({"a": b"1"}), write({"a": b"2"}), first=1)
+    store.restore(io.BytesIO(state_of(store)))
+    cancel()
+    feed(store, write({"a": b"3"}), first=3)
+
+    assert heard == [2, 2]
+    assert "ZeroDivisionError" in caplog.text
+
+
+def test_nobody_is_forgotten_who_subscribes_while_others_go():
+    store, switch = Store(), sys.getswitchinterval()
+    is_over = threading.Event()
+
+    def come_and_go():
+        while not is_over.is_set():
+            store.subscribe(lambda: None)()
+
+    other = threading.Thread(target=come_and_go)
+    sys.setswitchinterval(1e-6)
+    try:
+        other.start()
+        heard = []
+        for number in range(500):
+            store.subscribe(lambda number=number: heard.append(number))
+    finally:
+        is_over.set()
+        other.join()
+        sys.setswitchinterval(switch)
+    feed(store, write({"a": b"1"}), first=1)
+    assert heard == [*range(500)]
+
+
+def test_a_snapshot_that_is_not_whole_is_refused_and_the_state_stays():
+    store = Store()
+    feed(store, *EVERYTHING, first=3)
+    whole, entries = state_of(store), store.page().entries
+
+    for broken in (
+        b"",
+        b"{}",
+        whole[:-1],
+        whole[:200],
+        whole + b"\x01",
+        whole.replace(b"many/1", b"\xff\xff\xff\xff/1"),
+    ):
+        with pytest.raises(CorruptStoreError):
+            store.restore(io.BytesIO(broken))
+
+    assert store.page().entries == entries
+
+
+def test_a_simulated_cluster_takes_a_refusal_for_an_answer():
+    with SimCluster(servers=3, seed=1, fsm=Store) as cluster:
+        revision = cluster.apply(write({"a": b"1"}))
+        with pytest.raises(ConflictError):
+            cluster.apply(write({"a": b"2"}, expect={"a": 0}))
+        with pytest.raises(CommandFailedError):
+            cluster.apply(b"no command")
+        assert cluster.leader().fsm.get("a").revision == revision
+        cluster.check()
+
+
+def test_a_ring_needs_a_size():
+    with pytest.raises(ConfigError, match="recent_bytes"):
+        Store(recent_bytes="64 MiB")
