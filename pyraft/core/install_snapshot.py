@@ -15,8 +15,8 @@ from ..transport.base import IncomingRpc, SnapshotSource
 from .context import NodeContext
 from .read_lease import remember_promises
 from .rpc_handlers import OLD_CHANGES, grow_up, object_to, object_to_stray_leader, refuse_stranded
+from .rules.bootstrap import ballot_on_refusal
 from .rules.election import LogPosition
-from .rules.membership import ballot_on_refusal
 from .rules.replication import went_another_way
 
 _CHUNK_BYTES = 256 * 1024

@@ -42,6 +42,7 @@ from .read_lease import (
     remember_promises,
     without_promise,
 )
+from .rules.bootstrap import ballot_on_refusal, is_grown_up
 from .rules.commitment import follower_commit_index
 from .rules.election import (
     LAST_TERM,
@@ -54,7 +55,6 @@ from .rules.election import (
     may_be_heard,
     would_vote,
 )
-from .rules.membership import ballot_on_refusal, is_grown_up
 from .rules.replication import agreement_bound, count_already_stored, is_contiguous, went_another_way
 from .state.node_state import NodeState, RaftState
 

@@ -28,14 +28,16 @@ from ...transport.base import IncomingRpc, ask_peer
 from ..context import NodeContext
 from ..rpc_handlers import UNEXPECTED_TEXT, on_standing
 from ..rules.bootstrap import (
+    Standing,
+    ballot_on_arrival,
     cluster_exists,
     difference,
     disagreement,
     in_order,
     is_outsider,
     text_for_outsider,
+    voters_to_hear,
 )
-from ..rules.membership import Standing, ballot_on_arrival, voters_to_hear
 from ..rules.timing import back_off
 from ..state.events import (
     BootstrapRequested,

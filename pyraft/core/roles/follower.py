@@ -24,8 +24,8 @@ from ...messages import StandingRequest, StandingResponse, TimeoutNowRequest
 from ...transport.base import IncomingRpc, ask_peer, check_newcomers
 from ..context import NodeContext
 from ..rpc_handlers import committed_position, grow_up
+from ..rules.bootstrap import Standing, bounded_by_leader, waits_for_an_index
 from ..rules.election import has_promised
-from ..rules.membership import Standing, bounded_by_leader, waits_for_an_index
 from ..rules.timing import randomized
 from ..state.events import (
     AddressLookedAt,

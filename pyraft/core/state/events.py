@@ -14,7 +14,8 @@ from ...configuration import Configuration
 from ...errors import ConfigError, NodeFailedError, RaftError
 from ...messages import RequestPreVoteResponse, RequestVoteResponse
 from ...snapshots.base import SnapshotMeta, SnapshotSink
-from ..rules.membership import MembershipChange, Standing
+from ..rules.bootstrap import Standing
+from ..rules.membership import MembershipChange
 
 if TYPE_CHECKING:
     from ...futures import RaftFuture

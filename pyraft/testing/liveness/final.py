@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from ...core.rules.bootstrap import is_grown_up
 from ...core.rules.election import LogPosition
-from ...core.rules.membership import is_grown_up
 from ...core.state.node_state import RaftState
 from ...errors import EnqueueTimeoutError, RaftError
 from ..checkers.futures import Kind

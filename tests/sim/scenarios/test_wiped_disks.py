@@ -10,7 +10,7 @@ import pytest
 from pyraft.config import Config
 from pyraft.core.node import Node
 from pyraft.core.roles.follower import AskingAgain
-from pyraft.core.rules.membership import Standing
+from pyraft.core.rules.bootstrap import Standing
 from pyraft.core.state.events import StandingHeard
 from pyraft.errors import TransportError
 from pyraft.testing import SimCluster, Violation

@@ -8,8 +8,7 @@ import pytest
 
 from pyraft._advice import in_commands, shell_word
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.rules.bootstrap import text_for_outsider
-from pyraft.core.rules.membership import Standing
+from pyraft.core.rules.bootstrap import Standing, text_for_outsider
 from pyraft.core.state.problems import contradictions
 from tests.support.nodes import server
 

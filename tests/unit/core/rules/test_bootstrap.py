@@ -4,8 +4,14 @@ import pytest
 
 from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.core.roles.discovery import Arrival
-from pyraft.core.rules.bootstrap import cluster_exists, difference, disagreement, in_order, is_outsider
-from pyraft.core.rules.membership import Standing
+from pyraft.core.rules.bootstrap import (
+    Standing,
+    cluster_exists,
+    difference,
+    disagreement,
+    in_order,
+    is_outsider,
+)
 from tests.support.nodes import server
 
 OURS = Configuration.of_voters({"n1": "127.0.0.1:1", "n2": "b:1", "n3": "c:1"})

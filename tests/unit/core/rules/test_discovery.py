@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.rules.election import Ballot, LogPosition, Newborn, decide_vote, grants, would_vote
-from pyraft.core.rules.membership import (
+from pyraft.core.rules.bootstrap import (
     UNKNOWN_TARGET,
     Standing,
     ballot_on_arrival,
@@ -16,6 +15,7 @@ from pyraft.core.rules.membership import (
     voters_to_hear,
     waits_for_an_index,
 )
+from pyraft.core.rules.election import Ballot, LogPosition, Newborn, decide_vote, grants, would_vote
 
 SIZES = range(1, 8)
 
