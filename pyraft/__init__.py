@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from .client import Client, Codec, Hold, Holder, Job, Json, Lock, Queue, ReplicatedDict, Watch
     from .config import Config, ReloadableConfig
     from .configuration import Configuration, Server, Suffrage
-    from .core.state.node_state import RaftState
     from .errors import (
         AbortedByRestoreError,
         CantBootstrapError,
@@ -72,7 +71,7 @@ if TYPE_CHECKING:
     from .raft import Raft, bootstrap_cluster, has_existing_state
     from .recovery import read_config_json, read_peers_json, recover_cluster
     from .snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
-    from .status import PeerState, PeerStatus, ServerInfo, Status
+    from .status import PeerState, PeerStatus, RaftState, ServerInfo, Status
     from .store import Changes, Entry, Replicated, Sessions, Store, command, query
     from .transport.base import Transport
 

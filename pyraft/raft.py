@@ -35,7 +35,7 @@ from .core.state.events import (
     VerifyRequested,
 )
 from .core.state.leadership import Session
-from .core.state.node_state import BALLOT_KEY, RaftState, encode_ballot, load_ballot
+from .core.state.node_state import BALLOT_KEY, encode_ballot, load_ballot
 from .errors import (
     CantBootstrapError,
     CommandTooLargeError,
@@ -51,15 +51,14 @@ from .errors import (
 from .fsm import FSM, refuse_coroutines
 from .futures import ApplyFuture, ConfigurationFuture, IndexFuture, RaftFuture, SnapshotFuture
 from .log import COMMAND, Log, LogType
-from .logstore.base import LogStore, StableStore
+from .logstore.base import LogStore, StableStore, check_stores_available
 from .messages import OLDEST_ACCEPTED_PROTOCOL_VERSION
 from .observers import LeadershipChanges, Observer
-from .recovery import refuse_used
 from .runtime.compiled import is_compiled
 from .runtime.process import ForkGuard, refuse_free_threads, refuse_patched_threads
 from .runtime.threads import Runtime, ThreadRuntime, checked_timeout
 from .snapshots.base import SnapshotMeta, SnapshotStore
-from .status import LeaderToCome, PeerState, PeerStatus, ServerInfo, Status
+from .status import LeaderToCome, PeerState, PeerStatus, RaftState, ServerInfo, Status
 from .transport.base import Transport, check_newcomers
 
 if TYPE_CHECKING:
@@ -1032,7 +1031,7 @@ def bootstrap_cluster(
     """
     check_configuration(configuration)
     check_newcomers(transport.check_address, configuration)
-    refuse_used(log_store, stable_store, config.local_id)
+    check_stores_available(log_store, stable_store, config.local_id)
     if has_existing_state(log_store, stable_store, snapshot_store):
         raise CantBootstrapError(f"{config.local_id} has state already: bootstrap only works on new clusters")
     stable_store.set(BALLOT_KEY, encode_ballot(Ballot(1)))

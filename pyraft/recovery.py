@@ -34,7 +34,7 @@ from .core.state.node_state import BALLOT_KEY, encode_ballot, load_ballot
 from .errors import ConfigError, FSMFailedError, NodeFailedError, RaftError, SnapshotFailedError, StorageError
 from .fsm import FSM, FSMSnapshot, refuse_coroutines
 from .log import Log, LogType
-from .logstore.base import LogStore, StableStore
+from .logstore.base import LogStore, StableStore, check_stores_available
 from .runtime.threads import Runtime, ThreadRuntime
 from .snapshots.base import SnapshotMeta, SnapshotStore
 from .transport.base import Transport, check_newcomers
@@ -73,7 +73,7 @@ def recover_cluster(
     _check_can_lead(config.local_id, configuration)
     check_newcomers(transport.check_address, configuration, Configuration((Server(config.local_id, ""),)))
     refuse_coroutines(fsm)
-    refuse_used(log_store, stable_store, config.local_id)
+    check_stores_available(log_store, stable_store, config.local_id)
     restored = restore_newest(snapshot_store, fsm, config.local_id, log_store, with_any_members=True)
     position = START_OF_LOG if restored is None else LogPosition(restored.term, restored.index)
     if not load_ballot(stable_store).term and not log_store.last_index() and restored is None:
@@ -128,7 +128,7 @@ def recover_members(
     """
     check_configuration(configuration)
     _check_can_lead(server_id, configuration)
-    refuse_used(log_store, stable_store, server_id)
+    check_stores_available(log_store, stable_store, server_id)
     runtime = ThreadRuntime() if runtime is None else runtime
     restored = restore_newest(snapshot_store, AnyState(), server_id, log_store)
     position = START_OF_LOG if restored is None else LogPosition(restored.term, restored.index)
@@ -250,25 +250,6 @@ def _apply_all(
         if isinstance(failure.__cause__, KeyboardInterrupt):
             raise failure.__cause__ from None  # this is the user's own thread
         raise
-
-
-def refuse_used(log_store: LogStore, stable_store: StableStore, server_id: str) -> None:
-    """Raise ConfigError if a server of this process uses one of the stores, or if it is not that of ``server_id``.
-
-    Those of other processes keep a lock in the directory, so they cannot even be opened.
-    """
-    for store in (log_store, stable_store):
-        user = getattr(store, "in_use_by", None)
-        if user is not None:
-            raise ConfigError(
-                f"the store {store!r} is in use by the running server {user}: shut it down first"
-            )
-        owner = getattr(store, "server_id", None)
-        if server_id and owner not in (None, server_id):
-            raise ConfigError(
-                f"the store belongs to the server {owner!r}, and local_id={server_id!r}: a server that takes over "
-                f"another's log and votes can break the cluster. Correct the id, or open the other directory"
-            )
 
 
 def read_peers_json(path: str | os.PathLike[str], *, transport: Transport | None = None) -> Configuration:

@@ -9,8 +9,19 @@ from enum import Enum
 from typing import Any, NoReturn
 
 from .configuration import Configuration, Suffrage
-from .core.state.node_state import RaftState
 from .errors import NodeFailedError, WouldDeadlockError
+
+
+class RaftState(Enum):
+    """The role a server is in."""
+
+    FOLLOWER = "Follower"
+    CANDIDATE = "Candidate"
+    LEADER = "Leader"
+    SHUTDOWN = "Shutdown"
+
+    def __str__(self) -> str:
+        return self.value
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from ..errors import (
 )
 from ..fsm import FSM
 from ..futures import ShutdownFuture
-from ..logstore.base import LogStore, StableStore
+from ..logstore.base import LogStore, StableStore, check_stores_available
 from ..messages import (
     AppendEntriesRequest,
     AskRequest,
@@ -32,7 +32,6 @@ from ..messages import (
     RequestPreVoteRequest,
     RequestVoteRequest,
 )
-from ..recovery import refuse_used
 from ..runtime.threads import Inbox, NotifyChannel, Runtime, Task
 from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotStore
@@ -110,7 +109,7 @@ class Node:
         self._inbox: Inbox = runtime.inbox(f"{config.local_id}-main")
         channel = NotifyChannel(self._inbox, ProposalsWaiting())
         proposals = ProposalQueue(runtime, channel, config.max_proposals, config.max_proposal_bytes)
-        refuse_used(log_store, stable_store, config.local_id)
+        check_stores_available(log_store, stable_store, config.local_id)
         _refuse_used_transport(transport)
         restored = restore_newest(snapshot_store, fsm, config.local_id, log_store)
         state = NodeState(config.local_id, log_store, stable_store, restored)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
-from ..errors import LogNotFoundError
+from ..errors import ConfigError, LogNotFoundError
 from ..log import Log
 
 
@@ -136,3 +136,22 @@ class StableStore(ABC):
         """The number under ``key``, 0 if there is none."""
         value = self.get(key)
         return 0 if value is None else int.from_bytes(value, "big")
+
+
+def check_stores_available(log_store: LogStore, stable_store: StableStore, server_id: str) -> None:
+    """Raise ConfigError if a store is in use in this process or belongs to another server ID.
+
+    A store that another process uses is not checked here: its directory is locked, so it cannot be opened.
+    """
+    for store in (log_store, stable_store):
+        user = getattr(store, "in_use_by", None)
+        if user is not None:
+            raise ConfigError(
+                f"the store {store!r} is in use by the running server {user}: shut it down first"
+            )
+        owner = getattr(store, "server_id", None)
+        if server_id and owner not in (None, server_id):
+            raise ConfigError(
+                f"the store belongs to the server {owner!r}, and local_id={server_id!r}: a server that takes over "
+                f"another's log and votes can break the cluster. Correct the id, or open the other directory"
+            )

@@ -6,31 +6,19 @@ Everything durable is saved before memory changes, so memory never runs ahead of
 from __future__ import annotations
 
 import struct
-from enum import Enum
 
 from ...configuration import Configuration, decode_configuration
 from ...errors import REJOIN, CorruptStoreError, LogNotFoundError, NodeFailedError, StorageError
 from ...log import Log, LogType
 from ...logstore.base import LogStore, StableStore
 from ...snapshots.base import SnapshotMeta, SnapshotStore
+from ...status import RaftState as RaftState
 from ..rules.election import LAST_TERM, START_OF_LOG, Ballot, LogPosition, Newborn
 from ..rules.membership import Configurations
 from .node_log import REMEMBER_EVERY, NodeLog
 
 BALLOT_KEY = b"Ballot"
 _CHECKSUM_KEY = b"LogChecksum"
-
-
-class RaftState(Enum):
-    """The role a server is in."""
-
-    FOLLOWER = "Follower"
-    CANDIDATE = "Candidate"
-    LEADER = "Leader"
-    SHUTDOWN = "Shutdown"
-
-    def __str__(self) -> str:
-        return self.value
 
 
 class NodeState:
