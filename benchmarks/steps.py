@@ -46,12 +46,12 @@ class Recorder:
 
 def instrument() -> Recorder:
     """Patch pyraft's internals in this process to record timestamps, and return the recorder."""
-    from pyraft.core.roles.committing import Committing
-    from pyraft.core.shared.node_log import NodeLog
-    from pyraft.core.shared.proposals import ProposalQueue
-    from pyraft.core.threads.fsm_runner import FsmRunner
-    from pyraft.core.threads.peer_answers import Answers
-    from pyraft.core.threads.peer_window import Window
+    from pyraft.core.apply.fsm_runner import FsmRunner
+    from pyraft.core.leader.inflight import Committing
+    from pyraft.core.replication.append_entries import Answers
+    from pyraft.core.replication.flow_control import Window
+    from pyraft.core.state.node_log import NodeLog
+    from pyraft.core.state.proposals import ProposalQueue
     from pyraft.transport.base import IncomingRpc
     from pyraft.transport.network import NetworkTransport
 

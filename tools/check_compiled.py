@@ -18,7 +18,14 @@ from build_compiled import PROJECT
 from build_compiled import main as build
 from compare_compiled import unpacked
 
-TESTS = ("tests/core", "tests/paper", "tests/released/test_programs.py")
+TESTS = (
+    "tests/unit/core",
+    "tests/unit/runtime",
+    "tests/unit/test_futures.py",
+    "tests/unit/test_log.py",
+    "tests/paper",
+    "tests/released/test_programs.py",
+)
 TOOLS = PROJECT / "tools"
 
 

@@ -3,7 +3,7 @@
     python tools/compare_codecs.py WHEEL [--inputs 20000] [--first 0]
 
 The simulator does not use a transport, so it cannot check the codecs. The inputs come from
-tests/transport/fuzz.py: messages from Go and from pyraft, corrupted messages, and random bytes. Both sides
+tests/unit/transport/fuzz.py: messages from Go and from pyraft, corrupted messages, and random bytes. Both sides
 must produce the same message, field types and re-encoded bytes, or else the same error message and causes.
 """
 
@@ -28,8 +28,8 @@ def serve(first: int, inputs: int) -> None:
     """Decode each input and print one line with the outcome."""
     # Appended for the tests package, so that the wheel's pyraft takes precedence.
     sys.path.append(str(PROJECT))
-    from pyraft.core.runtime.compiled import is_compiled
-    from tests.transport import fuzz
+    from pyraft.runtime.compiled import is_compiled
+    from tests.unit.transport import fuzz
 
     print("compiled" if is_compiled() else "source")
     for name, target in fuzz.targets().items():
@@ -44,7 +44,7 @@ def serve(first: int, inputs: int) -> None:
 
 def connection(reader: Any) -> list[str]:
     """Return the outcome of each request on a connection, followed by how the connection ended."""
-    from pyraft.transport._parts.msgpack_wire import INSTALL_SNAPSHOT, encode_request, read_request
+    from pyraft.transport._tcp.codec import INSTALL_SNAPSHOT, encode_request, read_request
 
     found: list[str] = []
 

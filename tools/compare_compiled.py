@@ -79,8 +79,8 @@ class Worker:
 
 def serve(seconds: float) -> None:
     """Read one seed per line from standard input, run it, and print the outcome as JSON."""
-    from pyraft.core.runtime.compiled import is_compiled
-    from pyraft.testing.campaign.options import Options
+    from pyraft.runtime.compiled import is_compiled
+    from pyraft.testing.runner.options import Options
     from pyraft.testing.scenario import run_scenario
 
     logging.disable()

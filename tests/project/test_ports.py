@@ -16,7 +16,7 @@ PROJECT = Path(__file__).parents[2]
 
 OTHER = """
 import itertools, sys
-from tests import ports
+from tests.support import ports
 
 ports._numbers = itertools.count(int(sys.argv[1]) - ports.PORTS.start)
 print(ports.free_ports(3))

@@ -30,7 +30,7 @@ from ...snapshots.base import SnapshotSink
 
 _TIMEOUT = 120.0  # seconds
 _INSIDE = "PYRAFT_TESTING_INSIDE_A_PROCESS"
-_PROGRAM = "from pyraft.testing.checks.processes import _live; _live()"
+_PROGRAM = "from pyraft.testing.conformance.common import _live; _live()"
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _ATOMS = (int, float, complex, str, bytes, bytearray, type(None), Enum)

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 from tests.mutation.planted.suite import Suite
 
-_PROBE = "core/roles/quorum_probe.py"
-
 QUORUM_PROTECTION = Suite(
     "the leader removes or demotes a voter only if a quorum of the remaining voters is reachable",
     ("tests/sim/scenarios/test_quorum_protection.py",),
     (
         (
             "a voter that died a moment ago counts as reachable",
-            _PROBE,
+            "core/leader/quorum_probe.py",
             "if contact > self._started_at]",
             "if contact > self._started_at - self._node.config.election_timeout]",
         ),
         (
             "a voter that has just restarted is not waited for",
-            _PROBE,
+            "core/leader/quorum_probe.py",
             "-inf if change.fail_fast else self._started_at",
             "-inf",
         ),

@@ -27,7 +27,7 @@ def test_fits_the_library_and_has_no_stale_references(mutant):
 
 def test_a_bug_is_found_and_what_changes_nothing_is_not():
     tests = ("tests/unit/snapshots/test_crc64.py",)
-    file, before = "snapshots/_parts/crc64.py", "from __future__ import annotations\n"
+    file, before = "snapshots/_crc64.py", "from __future__ import annotations\n"
     harmless = Mutant("harmless", file, before, before + "\n", "nothing")
     wrong = Mutant("wrong", file, "return register ^ _ONES", "return register", "the standard's last step")
     broken = Mutant("broken", file, before, before + "raise ValueError()\n", "nothing")

@@ -23,7 +23,7 @@ MUTANTS = [
                 "        before = node.state.ballot\n"
                 "        rpc.respond(rpc_handlers.answer_request(node, rpc.request))\n"
                 "        if node.state.ballot != before:\n"
-                "            from pyraft.core.state.state import BALLOT_KEY, encode_ballot\n"
+                "            from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot\n"
                 "\n"
                 "            node.state._stable.set(BALLOT_KEY, encode_ballot(node.state.ballot))",
             ),

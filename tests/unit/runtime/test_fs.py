@@ -61,7 +61,7 @@ def test_nobody_flushes_in_another_way():
         path.name for path in package.rglob("*.py") if re.search(r"os\.f(data)?sync\(", path.read_text())
     ]
 
-    assert found == ["disk.py"]
+    assert found == ["fs.py"]
 
 
 MOUNTS = r"""22 28 0:21 / /proc rw,relatime - proc proc rw
