@@ -106,7 +106,7 @@ def object_to_stray_leader(
     )
     if node.stray_leader != sender:  # it sends heartbeats, too
         node.stray_leader = sender
-        node.log.error("refused a leader: %s", error)
+        node.log.error("refused a leader: %s", error, extra={"unknown_leader": (node.id, sender)})
     return error
 
 

@@ -75,7 +75,8 @@ class ServerThreads:
         stuck = self._join_user_threads(context.config.shutdown_grace if grace is None else grace)
         for task in self._tasks:
             if not task.join(context.config.election_timeout * 2 + 5):
-                context.log.error("thread %s does not end:\n%s", task.name, task.stack())
+                extra = {"stuck_thread": task.name}
+                context.log.error("thread %s does not end:\n%s", task.name, task.stack(), extra=extra)
         return stuck
 
     def _guarded(self, name: str, run: Callable[[], None]) -> Callable[[], None]:

@@ -69,7 +69,6 @@ crash_windows.py.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from functools import wraps
 from math import inf
@@ -107,9 +106,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
-_REFUSED_LEADER = re.compile(
-    r"refused a leader: (?P<whom>\S+) at \S+ is no member of the cluster of (?P<by>[^,]+),"
-)
 _WAKES_WITHIN = 0.5  # virtual seconds from a future's end until its waiter runs
 
 
@@ -437,27 +433,32 @@ class Judge:
         """A client was told that nobody knows about its command."""
         self.known.open[command] = None
 
-    def logged_error(self, text: str) -> None:
-        """pyraft says that something went wrong."""
+    def logged_error(
+        self, text: str, stuck_thread: str | None = None, unknown_leader: tuple[str, str] | None = None
+    ) -> None:
+        """Fail the run for an error that pyraft logged, unless a fault explains it.
+
+        Args:
+            stuck_thread: The thread that a shutdown gave up waiting for, if the error reports one.
+            unknown_leader: The ids of a server and of the leader that it rejected as a non-member.
+        """
         if not (
             self.strangers.expects(text)
-            or self._is_about_unknown_leader(text)
-            or self._is_about_held_thread(text)
+            or (unknown_leader is not None and self._is_about_unknown_leader(*unknown_leader))
+            or (stuck_thread is not None and self._is_about_held_thread(stuck_thread))
         ):
             self.broken("log", f"an error was logged: {text}")
 
-    def _is_about_held_thread(self, text: str) -> bool:
+    def _is_about_held_thread(self, name: str) -> bool:
         """A fault may hold a thread for longer than a shutdown waits for it."""
-        held = (task for task in self._cluster.scheduler.tasks() if task.is_held)
-        return any([text.startswith(f"thread {task.name} does not end") for task in held])
+        return any([task.is_held and task.name == name for task in self._cluster.scheduler.tasks()])
 
-    def _is_about_unknown_leader(self, text: str) -> bool:
+    def _is_about_unknown_leader(self, server: str, leader: str) -> bool:
         """To who hears another leader, one that its own log does not name is like another cluster's.
 
         It may have been removed and speak late, or have been added without the other's knowledge.
         """
-        found = _REFUSED_LEADER.match(text)
-        return found is not None and self.seen(found["by"]).disk.members.find(found["whom"]) is None
+        return self.seen(server).disk.members.find(leader) is None
 
     def broken(self, promise: str, what: str) -> None:
         """A promise does not hold: end the simulation."""

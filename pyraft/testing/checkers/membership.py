@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...configuration import Configuration, Server, Suffrage, decode_configuration
 from ...core.rules.log_checksum import decode_lineage
+from ...core.state.foreign_logs import ADVICE
 from ...core.state.node_state import RaftState
 from ...errors import CorruptStoreError
 from ...log import Log, LogType
@@ -29,9 +30,6 @@ from ..sim.disk import Transaction
 if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
     from .state import Seen
-
-
-_EXPECTED = ("are not one log", "is not the log of this cluster")
 
 
 class MemberWatch:
@@ -167,7 +165,7 @@ class StrangerWatch:
 
     def expects(self, error: str) -> bool:
         """Whether a logged error is about one of them."""
-        return self._were_there and any(part in error for part in _EXPECTED)
+        return self._were_there and ADVICE in error
 
     def look(
         self, what: str, args: tuple[Any, ...], known: Mapping[tuple[int, int], tuple[bytes, int]]

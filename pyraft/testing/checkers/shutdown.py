@@ -124,7 +124,9 @@ class ErrorLog(logging.Handler):
     What a server says about its own end is explained by its ``failure``, which is judged by itself.
     """
 
-    def __init__(self, scheduler: Scheduler, report: Callable[[str], None]) -> None:
+    def __init__(
+        self, scheduler: Scheduler, report: Callable[[str, str | None, tuple[str, str] | None], None]
+    ) -> None:
         super().__init__(logging.ERROR)
         self._scheduler = scheduler
         self._report = report
@@ -145,4 +147,5 @@ class ErrorLog(logging.Handler):
         arguments = record.args if isinstance(record.args, tuple) else ()
         if isinstance(cause, Killed) or any(isinstance(one, NodeFailedError) for one in arguments):
             return
-        self._report(f"{record.getMessage()}{f' ({cause!r})' if cause is not None else ''}")
+        text = f"{record.getMessage()}{f' ({cause!r})' if cause is not None else ''}"
+        self._report(text, getattr(record, "stuck_thread", None), getattr(record, "unknown_leader", None))

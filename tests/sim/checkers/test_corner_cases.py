@@ -272,9 +272,9 @@ def test_an_order_to_stand_of_an_older_term_comes_back_and_nobody_may_obey_it():
 def test_only_a_leader_that_is_no_member_may_be_refused_as_none(cluster):
     text = "refused a leader: {0} at {0}:7000 is no member of the cluster of n1, whose leader is n3"
 
-    cluster.judge.logged_error(text.format("n9"))
+    cluster.judge.logged_error(text.format("n9"), unknown_leader=("n1", "n9"))
     cluster.run(0)
-    cluster.judge.logged_error(text.format("n2"))
+    cluster.judge.logged_error(text.format("n2"), unknown_leader=("n1", "n2"))
 
     with pytest.raises(Violation, match="log: an error was logged: refused a leader: n2"):
         cluster.run(0)

@@ -463,7 +463,8 @@ def test_a_shutdown_may_not_complain_of_a_thread_that_hangs_by_itself(busy):
     hold_next(busy, leader, lambda task: "-beat-" in task.name, 20.0)
 
     with pytest.raises(Violation, match="does not end"):
-        busy.judge.logged_error(f"thread pyraft-{leader.id}-read does not end:\n")
+        name = f"pyraft-{leader.id}-read"
+        busy.judge.logged_error(f"thread {name} does not end:\n", stuck_thread=name)
         busy.run(0.1)
 
 
