@@ -7,8 +7,7 @@ from .check_log_store import check_log_store
 from .check_snapshot_store import check_snapshot_store
 from .check_transport import check_transport
 from .checkers.linearizability import Model, Operation, check_linearizable
-from .cluster import SimCluster, SimServer
-from .faults.base import Fault
+from .cluster import Fault, SimCluster, SimServer
 from .faults.profiles import draw_faults
 from .scenario import Scenario, draw_scenario, load_scenario, run_scenario
 from .sim.tasks import SimulationError

@@ -16,11 +16,10 @@ from typing import Any
 from ..errors import ConfigError, LogNotFoundError
 from ..log import Log, LogType
 from ..logstore.base import LogStore, StableStore
-from .conformance.common import NotReachable, call_elsewhere
+from .conformance.common import NotReachable, _Broken, call_elsewhere, checking
 from .conformance.log_store import (
     NO_LIMIT,
     _Bench,
-    _Broken,
     _expect,
     _expect_log,
     _expect_missing,
@@ -61,14 +60,14 @@ def check_log_store(
         home = Path(directory) / promise.__name__
         home.mkdir()
         bench = _Bench(open_store, home, durable)
-        try:
-            promise(bench)
-            bench.close()
-        except Exception as error:
-            with suppress(Exception):  # the first thing that is wrong is the one to tell
+        with checking("store", promise):
+            try:
+                promise(bench)
                 bench.close()
-            finding = str(error) if isinstance(error, _Broken) else f"it raised {error!r}"
-            raise AssertionError(_complaint(promise, finding)) from error
+            except Exception:
+                with suppress(Exception):  # the first thing that is wrong is the one to tell
+                    bench.close()
+                raise
 
 
 def _check_arguments(open_store: Any, directory: Any) -> None:
@@ -95,11 +94,6 @@ def _check_arguments(open_store: Any, directory: Any) -> None:
                 f"open_store={open_store!r} opened {store!r}, which is not an instance of a subclass of LogStore"
             )
         store.close()
-
-
-def _complaint(promise: Callable[[_Bench], None], finding: str) -> str:
-    reason = " ".join((promise.__doc__ or "").split())
-    return f"the store breaks the promise {promise.__name__}: {finding}. Promised: {reason}"
 
 
 # Promises of a LogStore

@@ -16,6 +16,7 @@ from ..configuration import Configuration, Server, Suffrage
 from ..errors import RaftError
 from ..snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..transport.inmem import InmemNetwork, InmemTransport
+from .conformance.common import _Broken, checking
 
 LARGEST = 2**64 - 1
 
@@ -43,20 +44,8 @@ def check_snapshot_store(
     for promise in PROMISES:
         home = Path(directory) / promise.__name__
         home.mkdir()
-        try:
+        with checking("store", promise):
             promise(_Bench(open_store, home, durable))
-        except Exception as error:
-            finding = str(error) if isinstance(error, _Broken) else f"it raised {error!r}"
-            raise AssertionError(_complaint(promise, finding)) from error
-
-
-def _complaint(promise: Callable[[_Bench], None], finding: str) -> str:
-    reason = " ".join((promise.__doc__ or "").split())
-    return f"the store breaks the promise {promise.__name__}: {finding}. Promised: {reason}"
-
-
-class _Broken(Exception):
-    """A promise is broken; the text says what was seen."""
 
 
 class _Bench:

@@ -9,35 +9,32 @@
 
 All seconds are virtual; the same seed gives the same run.
 
-What a story can do and see is one object, so this file is long; what it is made of is in the folders beside it.
+The operations on servers and on the network are inherited from ``BaseCluster`` in harness/cluster.py.
+``Fault`` is defined here because it and ``SimCluster`` refer to each other.
 """
 
 from __future__ import annotations
 
 import gc
 import itertools
-from collections.abc import Callable, Container, Iterable, Sequence
-from functools import partial
-from io import BytesIO
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Sequence
 from math import inf
 from random import Random
-from time import perf_counter
 from types import TracebackType
-from typing import Any
+from typing import Any, ClassVar
 
 from ..config import Config
-from ..configuration import Configuration
-from ..core.state.node_state import RaftState
-from ..errors import ConfigError, CorruptStoreError, NotAppliedError, RaftError, TransportError
-from ..fsm import FSM
+from ..errors import ConfigError, NotAppliedError, TransportError
 from ..log import Log
 from ..runtime.limits import Limits
-from .checkers.invariants import Judge
-from .checkers.linearizability import Operation, Restored, check_histories
-from .checkers.shutdown import ErrorLog
-from .conformance.common import captured_bytes
-from .faults.base import Fault, let_loose
-from .harness.arguments import (
+from .checkers.futures import Outcome
+from .checkers.linearizability import check_histories
+from .harness.cluster import _SLICE, BaseCluster, FsmFactory
+from .harness.trace import Recorder
+from .harness.workload import CommandClient, KvClient, Patience, submit_all
+from .liveness.final import EndChecks
+from .sim.arguments import (
     check_callable,
     check_cluster,
     check_command,
@@ -46,29 +43,16 @@ from .harness.arguments import (
     check_rate,
     check_seconds,
 )
-from .harness.boot import boot, bootstrap
-from .harness.trace import Recorder
-from .harness.workload import CommandClient, KvClient, Outcome, Patience, submit_all
-from .liveness.final import EndChecks
 from .sim.determinism import guarded
-from .sim.disk import SimDisk
-from .sim.network import SimNetwork
 from .sim.policies import Policy
-from .sim.runtime import SimClock, SimRuntime, SimSignal
-from .sim.scheduler import Scheduler
 from .sim.server import SimServer as SimServer
-from .sim.tasks import Group, SimTask, SimulationError
 from .sim.threads import one_cpu
-from .sim.violation import Violation
-from .sim_kv import CommandRefused, KvFsm
+from .sim_kv import KvFsm
 
-_SLICE = 0.01  # virtual seconds between two looks at a condition
 _CALM = 3.0  # virtual seconds in which clients go on after the faults have ended
 
-FsmFactory = Callable[[], FSM]
 
-
-class SimCluster:
+class SimCluster(BaseCluster):
     """Servers that run the real library on a simulated runtime, network and disk.
 
     Attributes:
@@ -116,332 +100,13 @@ class SimCluster:
         Raises:
             ConfigError: an argument is invalid.
         """
-        check_cluster(servers, seed, fsm, config, faults, policy, preempt_lines)
-        self.seed = seed
-        self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=fsm is KvFsm)
-        self.judge = Judge(self)
-        self._error_log = ErrorLog(self.scheduler, self.judge.logged_error)
-        self._error_log.install()
-        self.network = SimNetwork(self.scheduler, [self.judge])
-        self.world = SimRuntime(self.scheduler)
-        self.history: list[Operation] = []
-        self.config = config or Config()
-        self.limits = limits or Limits()
-        self.real_seconds = 0.0
-        self.make_fsm = fsm
+        check_cluster(servers, seed, fsm, config, policy, preempt_lines)
+        _check_faults(faults)
         self.clients: list[KvClient] = []
         self._faults = list(faults or [])
-        self.commands: list[Operation] = []
-        self.restores: list[Restored] = []
-        self.askers: list[SimTask] = []
-        self._is_closed = False
-        self._faults_go_on = True
-        self.is_recovering = False
-        self.clients_wait = False
-        self.strikes: list[tuple[int, int]] = []
-        self.refusal: Callable[[bytes], CommandRefused | None] = lambda command: None
-        self.servers: dict[str, SimServer] = {}
-        for number in range(1, servers + 1):
-            self._make_server(f"n{number}")
-        self.configuration = Configuration.of_voters({s.id: s.address for s in self.servers.values()})
-        self._recorder = recorder
-        if recorder is not None:
-            recorder.attach(self)
-        with one_cpu():
-            for server in self.servers.values():
-                self._bootstrap(server)
-                self._start(server)
+        super().__init__(servers, seed, fsm, config, policy, preempt_lines, recorder, limits)
         for number in range(len(self._faults)):
             let_loose(self, number, self._faults, lambda: not self._faults_go_on)
-
-    def _bootstrap(self, server: SimServer) -> None:
-        bootstrap(self, server)
-
-    # -- time ------------------------------------------------------------------------------------
-
-    @property
-    def now(self) -> float:
-        """Virtual seconds since the beginning."""
-        return self.scheduler.time
-
-    def run(self, seconds: float) -> None:
-        """Let ``seconds`` pass.
-
-        Raises:
-            Violation: a property of Raft does not hold.
-            SimulationError: a thread died, or a deadlock.
-        """
-        check_seconds("seconds", seconds)
-        self._check_open()
-        began = perf_counter()
-        collects = gc.isenabled()
-        gc.disable()  # when it runs depends on what ran before in this process
-        try:
-            with one_cpu():
-                self.scheduler.sleep(seconds)
-        except BaseException as failure:
-            self._explain(failure)
-            raise
-        finally:
-            self.real_seconds += perf_counter() - began
-            if collects:
-                gc.enable()
-
-    def run_until(self, condition: Callable[[], Any], timeout: float = 30.0) -> None:
-        """Run until ``condition()`` is true.
-
-        Raises:
-            TimeoutError: it did not come true within ``timeout``.
-        """
-        check_callable("condition", condition, "whether to go on")
-        check_seconds("timeout", timeout)
-        deadline = self.now + timeout
-        with one_cpu(), guarded():
-            while not condition():
-                if self.now >= deadline:
-                    name = getattr(condition, "__qualname__", condition)
-                    raise TimeoutError(
-                        f"seed {self.seed}: not within {timeout:g} virtual s: {name}\n{self.describe()}"
-                    )
-                self.run(_SLICE)
-
-    # -- looking ---------------------------------------------------------------------------------
-
-    def current_leader(self) -> SimServer | None:
-        """Who leads in the highest term, as far as published; None if nobody does."""
-        leaders = [
-            server
-            for server in self.servers.values()
-            if server.is_serving and server.raft is not None and server.raft.state is RaftState.LEADER
-        ]
-        return max(leaders, key=lambda s: s.raft.term if s.raft else 0, default=None)
-
-    def leader(self, timeout: float = 60.0) -> SimServer:
-        """Who leads; runs until somebody does.
-
-        Raises:
-            TimeoutError: nobody does within ``timeout``.
-        """
-        self.run_until(self.current_leader, timeout)
-        leader = self.current_leader()
-        assert leader is not None
-        return leader
-
-    def describe(self) -> str:
-        """Every server in a line."""
-        lines = [f"virtual time {self.now:.3f} s, step {self.scheduler.steps}"]
-        for server in self.servers.values():
-            raft = server.raft
-            if raft is None or not server.is_up:
-                lines.append(
-                    f"  {server.id}: down, disk ends at {server.disk.last_index} {server.boot_error or ''}"
-                )
-                continue
-            lines.append(
-                f"  {server.id}: {raft.state} term={raft.term} leader={raft.leader_id} last={raft.last_index} "
-                f"commit={raft.commit_index} applied={raft.applied_index}"
-                f"{' frozen' if server.is_frozen else ''}{f' failure={raft.failure}' if raft.failure else ''}"
-            )
-        if self.current_leader() is None:
-            standing = [one.id for one in self.servers.values() if one.is_serving]
-            told = self.judge.messages.refusals.lines(standing)
-            lines += ["nobody leads; what voters told who stood last:", *told] if told else []
-        return "\n".join(lines)
-
-    # -- doing -----------------------------------------------------------------------------------
-
-    def partition(self, *groups: Iterable[SimServer | str] | SimServer | str) -> None:
-        """Let only servers of one group reach each other; those named in none form one more."""
-        listed = [[group] if isinstance(group, str | SimServer) else list(group) for group in groups]
-        named = [self._server(one).id for group in listed for one in group]
-        for id in named:
-            if named.count(id) > 1:
-                raise ConfigError(f"{id} is in two groups, or twice in one: put each server into one group")
-        self.network.partition(*[[self._server(one).address for one in group] for group in listed])
-        self.scheduler.note("partition", [[self._server(one).id for one in group] for group in listed])
-
-    def block(self, src: SimServer | str, dst: SimServer | str) -> None:
-        """Lose what ``src`` sends to ``dst``; the other way stays open."""
-        self.network.block(self._server(src).address, self._server(dst).address)
-        self.scheduler.note("block", self._server(src).id, self._server(dst).id)
-
-    def heal(self) -> None:
-        """End partitions, one-way blocks and slow links."""
-        self._check_open()
-        self.network.heal()
-        self.scheduler.note("heal")
-
-    def crash(self, server: SimServer | str, power_loss: bool = False) -> None:
-        """Kill a server's process; with ``power_loss`` its machine (its disk keeps what was flushed).
-
-        Nothing happens to a server that is down.
-        """
-        server = self._server(server)
-        if not server.is_up:
-            return
-        self.scheduler.note("power loss" if power_loss else "crash", server.group.name)
-        self.judge.crashing(server)
-        self.thaw(server)
-        transaction, cut = server.disk.in_flight, server.disk.counts["cut"]
-        if power_loss:
-            server.disk.lose_power()
-        else:
-            server.disk.crash()
-        self.judge.scout.crashed(transaction, landed=server.disk.counts["cut"] == cut)
-        self.scheduler.kill(server.group)
-        if not power_loss:
-            self.network.reset_connections(server.address)
-        for caller in list(server.callers):
-            caller.happen()
-        server.callers.clear()
-        server.raft = None
-
-    def add_server(self, id: str | None = None) -> SimServer:
-        """Start one more server, with an empty disk and no cluster: a leader's ``add_voter`` makes it a member.
-
-        Args:
-            id: "n<next number>" unless it is given.
-
-        Raises:
-            ConfigError: there is a server with that id.
-        """
-        self._check_open()
-        if id is None:
-            numbers = itertools.count(len(self.servers) + 1)
-            id = next(f"n{number}" for number in numbers if f"n{number}" not in self.servers)
-        if not id or ":" in id:
-            raise ConfigError(f"id={id!r} is not a name without a colon: use for example 'n6'")
-        if id in self.servers:
-            raise ConfigError(f"there is a server {id} already: ids name one server each, for life")
-        server = self._make_server(id)
-        if self._recorder is not None:
-            server.disk.watchers.append(self._recorder)
-        self.scheduler.note("add server", id)
-        self._start(server)
-        return server
-
-    def renew(self, server: SimServer | str) -> None:
-        """Start a server that is no member any more on a new machine, with an empty disk.
-
-        The caller makes sure that nobody counts on what it held.
-        """
-        server = self._server(server)
-        self.crash(server, power_loss=True)
-        self.scheduler.note("renew", server.id)
-        server.disk.wipe()
-        server.asks_first = False
-        self.judge.renewed(server.id)
-        self._start(server)
-
-    def start_with(
-        self, server: SimServer | str, logs: Sequence[Log], values: Sequence[tuple[bytes, bytes]]
-    ) -> None:
-        """Start a server that is no member with a disk that holds ``logs``, which are not the cluster's."""
-        server = self._server(server)
-        self.crash(server, power_loss=True)
-        self.scheduler.note("another log", server.id)
-        server.asks_first = False
-        server.disk.bring(logs, values)
-        pairs = zip(logs, self.judge.committed[1:], strict=False)
-        same = sum(1 for _ in itertools.takewhile(lambda pair: pair[0].encoded == pair[1].encoded, pairs))
-        self.judge.strangers.comes(server.id, same)
-        self._start(server)
-
-    def restart(self, server: SimServer | str) -> None:
-        """Start a server again; one that runs is crashed first.
-
-        Raises:
-            StorageError: its disk cannot be used.
-        """
-        server = self._server(server)
-        self.crash(server)
-        self._start(server)
-        if server.boot_error is not None:
-            raise server.boot_error
-
-    def stop(self, server: SimServer | str, timeout: float = 60.0) -> None:
-        """Shut a server down in good order, while others may still use it; I12 is checked.
-
-        Raises:
-            TimeoutError: it does not end within ``timeout``.
-        """
-        check_seconds("timeout", timeout)
-        server = self._server(server)
-        raft, group = server.raft, server.group
-        if raft is None or not server.is_up:
-            return
-        self.scheduler.note("stop", group.name)
-        self.judge.stopping(server)
-        over = SimSignal(self.world)
-        server.callers[over] = None
-        errors: list[RaftError] = []
-
-        def work() -> None:
-            try:
-                raft.shutdown().result()
-            except RaftError as error:
-                errors.append(error)
-            over.set()
-
-        self.scheduler.spawn(f"stop-{server.id}", work, group)
-        ended = over.wait(timeout)
-        server.callers.pop(over, None)
-        if not ended:
-            raise TimeoutError(
-                f"{server.id} is not down {timeout:g} virtual s after shutdown()\n{self.scheduler.stacks()}"
-            )
-        if not errors and not group.dead:
-            self.scheduler.sleep(0.5)  # what waits for its futures goes on
-            self.judge.ends.check_stopped(server, group)
-
-    def freeze(self, server: SimServer | str) -> None:
-        """Let none of a server's threads run: a stopped process, or a long pause of its machine.
-
-        Nothing happens to a server that is down.
-        """
-        server = self._server(server)
-        if not server.is_up:
-            return
-        server.is_frozen, server.frozen_at, server.frozen_clock = True, self.now, server.clock.read()
-        self.scheduler.note("freeze", server.id)
-        self.scheduler.hold(("freeze", server.id), lambda task: task.group is server.group)
-
-    def thaw(self, server: SimServer | str) -> None:
-        """Let a frozen server go on where it stood."""
-        server = self._server(server)
-        if server.is_frozen:
-            server.is_frozen = False
-            self.judge.scout.thawed(self.judge.seen(server.id), self.now - server.frozen_at)
-            self.scheduler.note("thaw", server.id)
-            self.scheduler.unhold(("freeze", server.id))
-
-    def slow_disk(self, server: SimServer | str, seconds: float, lasting: float = float("inf")) -> None:
-        """Let every commit of a server take ``seconds`` more; 0 = as before."""
-        check_seconds("seconds", seconds)
-        check_seconds("lasting", lasting, most=inf)
-        disk = self._server(server).disk
-        disk.slow_by = seconds
-        disk.slow_until = self.now + lasting
-
-    def use_limits(self, limits: Limits) -> None:
-        """Let every server do so much at once from now on."""
-        self.limits = limits
-        for server in self.servers.values():
-            if server.raft is not None:
-                context = server.raft._node.context
-                context.runtime.limits = context.state.log.limits = limits
-
-    def wipe(self, server: SimServer | str, *, joining: bool = False) -> None:
-        """Replace a server's disk by an empty one; it crashes.  Its starts ask the others first, until it has.
-
-        Args:
-            joining: start it like ``Raft.open(joining=True)`` instead, without a member list.
-        """
-        server = self._server(server)
-        self.crash(server, power_loss=True)
-        self.scheduler.note("wipe", server.id)
-        server.disk.wipe()
-        server.asks_first, server.is_joining = not joining, joining
 
     def client(
         self,
@@ -533,55 +198,6 @@ class SimCluster:
             server.fsm_delay, server.fsm_error = 0.0, None
         self.revive_all()
 
-    def revive(self, server: SimServer | str) -> None:
-        """Do what an operator does with a server that is down: restart it, replacing a damaged disk."""
-        server = self._server(server)
-        if self.is_recovering:
-            return
-        failure = server.raft.failure if server.raft is not None else server.boot_error
-        if isinstance(failure, CorruptStoreError):
-            self.wipe(server)
-        else:
-            self.crash(server)
-        failed_writes = server.disk.failed_writes
-        self._start(server)
-        # A start may have to write: on a disk that is full or failing it stays down until the next try.
-        if server.boot_error is not None and server.disk.failed_writes == failed_writes:
-            self.judge.ends.check_refusal(server, server.boot_error)
-            self.wipe(server)
-            self._start(server)
-
-    def revive_all(self) -> None:
-        """Revive every server that is down or has stopped by itself, but those that were removed and left."""
-        if self.is_recovering:
-            return
-        for server in self.servers.values():
-            if not self._faults_go_on:
-                self._move_back(server)
-            if not server.is_serving and not server.is_frozen and not self.judge.roster.has_left(server):
-                self.revive(server)
-
-    def _move_back(self, server: SimServer) -> None:
-        """Let a server have the address at which the others look for it."""
-        address = self.judge.roster.sought_at(server.id, server.address)
-        if address != server.address:
-            self.crash(server)
-            server.address = address
-            self.scheduler.note("move", server.id, server.address)
-
-    def written_anew(self, state: bytes) -> bytes:
-        """The snapshot that a new state machine writes after it has restored ``state``."""
-        fsm = self.make_fsm()
-        fsm.restore(BytesIO(state))
-        return captured_bytes(fsm.snapshot())
-
-    def held_for(self) -> float:
-        """For how many virtual seconds more a thread waits for a slow disk, or is held after it read a clock."""
-        tasks = self.scheduler.tasks()
-        return max(
-            0.0, max((task.held_until for task in tasks if not task.group.dead), default=0.0) - self.now
-        )
-
     def stop_clients(self, timeout: float = 40.0) -> None:
         """Let the clients finish what they are doing."""
         check_seconds("timeout", timeout)
@@ -620,7 +236,7 @@ class SimCluster:
         end.check_reads()
         limits = self.limits
         self.use_limits(Limits())  # small ones cost time, and may
-        self.judge.timekeeper.check_latency()
+        end.check_latency()
         self.use_limits(limits)
         self.judge.futures.check_all()
         self.check_history()
@@ -670,47 +286,101 @@ class SimCluster:
     ) -> None:
         self.close()
 
-    # -- inside ----------------------------------------------------------------------------------
 
-    def _server(self, server: SimServer | str) -> SimServer:
-        self._check_open()
-        if isinstance(server, SimServer) and self.servers.get(server.id) is server:
-            return server
-        found = self.servers.get(server) if isinstance(server, str) else None
-        if found is None:
-            raise ConfigError(f"there is no server {server!r}: there are {', '.join(self.servers)}")
-        return found
+class Fault(ABC):
+    """One kind of trouble."""
 
-    def _check_open(self) -> None:
-        if self._is_closed:
-            raise SimulationError("the cluster was closed: make another one")
+    name: ClassVar[str]
+    goes_alone: ClassVar[bool] = False
+    """Whether its judges take it for the only one."""
 
-    def _make_server(self, id: str) -> SimServer:
-        disk = SimDisk(self.scheduler, id, [self.judge])
-        offset = self.scheduler.random(f"clock:{id}").random() * 1000
-        server = SimServer(id, disk, SimClock(self.scheduler, offset))
-        self.servers = {**self.servers, id: server}  # whoever goes through the old one is not disturbed
-        return server
+    def __init__(self, every: float = 10.0, lasting: float = 3.0) -> None:
+        """``every``: mean seconds of peace; ``lasting``: mean seconds of trouble."""
+        for what, seconds in (("every", every), ("lasting", lasting)):
+            _check_seconds(f"{self.name}: {what}", seconds)
+        self.every = every
+        self.lasting = lasting
+        self.only: Sequence[int] | None = None  # the numbers of the strikes that happen; None = all
 
-    def _start(self, server: SimServer) -> None:
-        """Start a new incarnation on a thread of its own process."""
-        server.incarnation += 1
-        server.group = group = Group(f"{server.id}#{server.incarnation}")
-        server.raft, server.boot_error = None, None
-        self.scheduler.note("start", group.name)
-        booting = self.scheduler.spawn(f"boot-{server.id}", partial(boot, self, server, group), group)
-        booting.join()
+    def peace(self, rng: Random) -> float:
+        """Seconds until the next strike."""
+        return rng.expovariate(1.0) * self.every
 
-    def _explain(self, failure: BaseException) -> None:
-        """Add to a failure what one needs to understand it."""
-        if isinstance(failure, Violation | SimulationError | TimeoutError) and not getattr(
-            failure, "__notes__", None
-        ):
-            latest = [
-                f"  {event[0]:.6f} {' '.join(map(str, event[1:]))}"
-                for event in list(self.scheduler.events)[-60:]
-            ]
-            failure.add_note(
-                f"seed {self.seed}, policy {self.scheduler.policy!r}\n{self.describe()}\nlatest events:\n"
-                + "\n".join(latest)
+    def trouble(self, rng: Random) -> float:
+        """Seconds that one strike lasts."""
+        return rng.expovariate(1.0) * self.lasting
+
+    def begin(self, cluster: SimCluster, rng: Random) -> None:  # noqa: B027  (optional)
+        """Called once: for what is there from the start."""
+
+    @abstractmethod
+    def strike(self, cluster: SimCluster, rng: Random) -> None:
+        """Begin the trouble."""
+
+    @abstractmethod
+    def relent(self, cluster: SimCluster, rng: Random) -> None:
+        """End it, if it is there."""
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(every={self.every:.3g}, lasting={self.lasting:.3g})"
+
+
+def check_go_together(kinds: Sequence[type[Fault]]) -> None:
+    """Raise ConfigError if one of ``kinds`` goes alone, and there are others."""
+    for kind in kinds:
+        if kind.goes_alone and len(kinds) > 1:
+            raise ConfigError(
+                f"the fault {kind.name!r} is judged as if nothing else went wrong: give it a run of its own"
             )
+
+
+def _check_seconds(what: str, seconds: object) -> None:
+    is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
+    if not is_number or not 0 < seconds < inf:  # type: ignore[operator]
+        raise ConfigError(f"{what}={seconds!r} is not a number of seconds above 0")
+
+
+def _check_faults(faults: Any) -> None:
+    if faults is not None and (isinstance(faults, str) or not isinstance(faults, Sequence)):
+        raise ConfigError(f"faults={faults!r} is not a list: use for example draw_faults(random.Random(7))")
+    for fault in faults or ():
+        if not isinstance(fault, Fault):
+            raise ConfigError(
+                f"{fault!r} is not a Fault: use instances of the classes in pyraft.testing.faults"
+            )
+    check_go_together([type(fault) for fault in faults or () if fault.only != ()])
+
+
+def let_loose(cluster: SimCluster, number: int, faults: Sequence[Fault], is_over: Callable[[], bool]) -> None:
+    """Let the fault of that number strike and relent on a thread of its own.
+
+    Its strikes keep their instants and what they draw whichever of them are left out.
+    """
+    fault = faults[number]
+    occurrence = sum(1 for other in faults[:number] if other.name == fault.name)
+    stream = f"fault:{fault.name}:{occurrence}"
+
+    def run() -> None:
+        fault.begin(cluster, cluster.scheduler.random(stream))
+        due = cluster.now
+        for strike in itertools.count():
+            rng = cluster.scheduler.random(f"{stream}:{strike}")
+            due += fault.peace(rng)
+            late = due < cluster.now  # the strike before took longer than it was meant to
+            cluster.scheduler.sleep(due - cluster.now)
+            if is_over():
+                return
+            happens = not late and (fault.only is None or strike in fault.only)
+            lasting = fault.trouble(rng)
+            if happens:
+                cluster.scheduler.note("fault", fault.name, strike)
+                cluster.strikes.append((number, strike))
+                fault.strike(cluster, rng)
+            due += lasting
+            cluster.scheduler.sleep(due - cluster.now)
+            if not happens:
+                continue
+            if not is_over():
+                fault.relent(cluster, rng)
+
+    cluster.scheduler.spawn(f"fault-{fault.name}", run)

@@ -40,8 +40,8 @@ from .faults.profiles import (
     draw_late,
     draw_lease_traps,
 )
-from .harness.arguments import check_fsm_factory, check_probability
 from .harness.trace import Recorder
+from .sim.arguments import check_fsm_factory, check_probability
 from .sim.policies import POLICIES, CalmPolicy, Policy, draw_policy
 from .sim.tasks import SimulationError
 from .sim.violation import Violation

@@ -14,17 +14,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from itertools import permutations
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ...configuration import Configuration
 from ...core.rules.election import LogPosition
 from ...core.state.node_state import RaftState
 from ..sim.disk import DiskConditions
-from .futures import Kind
-from .state import Seen
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
+from ..sim.server import SimServer
+from .futures import Kind, QuestionWatch
+from .membership import StrangerWatch
+from .state import ClusterView, Observations, Seen
 
 _ELECTIONS = 15
 """Election timeouts within which there is a leader: split votes are rare, and each costs two."""
@@ -33,11 +32,19 @@ _USUAL_JITTER = 0.002  # virtual seconds
 _USUAL = DiskConditions()
 
 
+class _Checkers(Observations, Protocol):
+    """The other checkers that this module calls."""
+
+    questions: QuestionWatch
+    strangers: StrangerWatch
+
+
 class Availability:
     """Looks now and then at who is well, and for how long they have got nowhere."""
 
-    def __init__(self, cluster: SimCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, judge: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
         """``broken`` is told of every promise that does not hold."""
+        self._judge = judge
         self._cluster = cluster
         self._broken = broken
         self._well: frozenset[str] = frozenset()
@@ -65,7 +72,7 @@ class Availability:
 
     def _gets_on(self, well: frozenset[str]) -> bool:
         """Whether one of them leads, and has committed what was in its log when that was asked last."""
-        judge = self._cluster.judge
+        judge = self._judge
         for id in well:
             seen = judge.seen(id)
             if seen.role is RaftState.LEADER and seen.led_in == judge.last_term:
@@ -87,7 +94,7 @@ class Availability:
         if cluster.scheduler.rules != sum(server.is_frozen for server in cluster.servers.values()):
             return frozenset()  # some threads are kept from running, or will be once they are there
         well = [server for server in cluster.servers.values() if self._is_well(server)]
-        judge = cluster.judge
+        judge = self._judge
         configurations = [judge.members, *(judge.seen(server.id).disk.members for server in well)]
         if not all(_is_majority(configuration, well) for configuration in configurations):
             return frozenset()
@@ -108,9 +115,7 @@ class Availability:
             and not (conditions.stall or conditions.io_error or conditions.full or conditions.late_return)
             and not (disk.is_full or (disk.slow_by and cluster.now < disk.slow_until))
         )
-        return is_disk_well and not (
-            cluster.judge.is_lost(server) or cluster.judge.strangers.is_one(server.id)
-        )
+        return is_disk_well and not (self._judge.is_lost(server) or self._judge.strangers.is_one(server.id))
 
     def _is_silent(self, other: SimServer, well: list[SimServer]) -> bool:
         """Whether nothing that it says reaches any of them."""

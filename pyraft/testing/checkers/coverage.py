@@ -11,7 +11,6 @@ It judges nothing: the judge (invariants.py) tells it what happens.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from ...core.rules.election import Ballot, majority
 from ...core.state.node_state import BALLOT_KEY, RaftState
@@ -44,12 +43,9 @@ from ...messages import (
     RequestVoteRequest,
     RequestVoteResponse,
 )
-from .state import WINDOWS, window_of
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from ..sim.disk import Transaction
-    from .state import Seen
+from ..sim.disk import Transaction
+from ..sim.server import SimServer
+from .state import WINDOWS, ClusterView, Observations, Seen, window_of
 
 SITUATIONS: dict[str, str] = {
     # elections
@@ -247,8 +243,9 @@ class Scout:
         coverage: of the run so far.
     """
 
-    def __init__(self, cluster: SimCluster) -> None:
+    def __init__(self, judge: Observations, cluster: ClusterView) -> None:
         self.coverage = Coverage()
+        self._judge = judge
         self._cluster = cluster
         self._links: dict[tuple[str, str], _Link] = {}
         self._candidates: dict[int, str] = {}  # term -> who got its first vote
@@ -356,7 +353,7 @@ class Scout:
     def _asks_for_votes(
         self, src: str, dst: str, seen: Seen, request: RequestVoteRequest | RequestPreVoteRequest
     ) -> None:
-        judge = self._cluster.judge
+        judge = self._judge
         if judge.members.find(src.split(":")[0]) is None:
             self.reached("removed server knocked")
         if seen.disk.members_index >= max(len(judge.committed), 2):  # 1 is the bootstrap's
@@ -397,7 +394,7 @@ class Scout:
         response: AppendEntriesResponse,
     ) -> None:
         link = self._link(leader, follower, request.term)
-        asker = self._cluster.judge.seen(leader.split(":")[0])
+        asker = self._judge.seen(leader.split(":")[0])
         if response.last_log >= len(asker.logs) and seen.logs[-1].term < request.term:
             self.reached("follower log longer than the leader's")
         if request.leader_commit_index < link.commit:

@@ -3,26 +3,51 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ...core.rules.election import Ballot
 from ...core.state.node_state import BALLOT_KEY, RaftState
 from ...log import Log, LogType
 from ...snapshots.base import SnapshotMeta
 from ..sim.disk import StoredSnapshot, Transaction
-from .state import DiskLog, Seen, ballot_in, snapshot_step, step_of
+from ..sim.server import SimServer
+from .coverage import Scout
+from .election import Candidacies, VoteWatch
+from .fsm import RestoreWatch
+from .membership import MemberWatch
+from .state import (
+    ClusterView,
+    DiskLog,
+    Known,
+    Observations,
+    Seen,
+    SnapshotWatch,
+    ballot_in,
+    snapshot_step,
+    step_of,
+)
+from .timing import Timekeeper
 
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from .invariants import Judge
-    from .state import Known
+
+class _Checkers(Observations, Protocol):
+    """The other checkers that this module calls."""
+
+    scout: Scout
+    restores: RestoreWatch
+    snapshot_watch: SnapshotWatch
+    timekeeper: Timekeeper
+    vote_watch: VoteWatch
+    candidacies: Candidacies
+
+    @property
+    def member_watch(self) -> MemberWatch: ...
 
 
 class DiskWatch:
     """I2 to I5, I7 and I9, of what is on a disk."""
 
     def __init__(
-        self, judge: Judge, cluster: SimCluster, known: Known, broken: Callable[[str, str], None]
+        self, judge: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
     ) -> None:
         """``broken`` is told of every promise that does not hold."""
         self._judge = judge

@@ -10,26 +10,45 @@ Who refused whom a vote, and why: for people who wonder why nobody leads.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ...core.rules.election import Ballot, LogPosition
 from ...core.state.node_state import RaftState
 from ...log import Log
 from ...messages import RequestPreVoteRequest, RequestPreVoteResponse, RequestVoteRequest, RequestVoteResponse
 from ...raft import Raft
-from .state import Reign, Seen
+from ..sim.server import SimServer
+from .coverage import Scout
+from .fsm import RestoreWatch
+from .membership import MemberWatch
+from .state import ClusterView, Known, Observations, Reign, Seen
+from .timing import Timekeeper
 
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from .invariants import Judge
-    from .state import Known
+
+class _Disks(Protocol):
+    def may_stand_on_snapshot(self, server: SimServer, seen: Seen, commit: int) -> None: ...
+
+
+class _Checkers(Observations, Protocol):
+    """The other checkers that this module calls."""
+
+    scout: Scout
+    restores: RestoreWatch
+    timekeeper: Timekeeper
+    vote_watch: VoteWatch
+
+    @property
+    def member_watch(self) -> MemberWatch: ...
+
+    @property
+    def disks(self) -> _Disks: ...
 
 
 class OfficeWatch:
     """I1, I4 to I9, of what a server publishes."""
 
     def __init__(
-        self, judge: Judge, cluster: SimCluster, known: Known, broken: Callable[[str, str], None]
+        self, judge: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
     ) -> None:
         """``broken`` is told of every promise that does not hold."""
         self._judge = judge

@@ -12,17 +12,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from ...log import Log, LogType, decode_log, timestamp_field
 from ...snapshots.base import SnapshotMeta
 from ..conformance.common import describe, short
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from ..sim.disk import StoredSnapshot
-    from .invariants import Judge
-    from .state import DiskLog, Known
+from ..sim.disk import StoredSnapshot
+from ..sim.server import SimServer
+from .coverage import Scout
+from .state import ClusterView, DiskLog, Known, Observations
 
 _RESULTS = 4096  # answers of an FSM that are kept for the futures that bring them
 
@@ -44,11 +42,17 @@ def _has_instant_of_its_bytes(log: Log) -> bool:
     return log.appended_at == decode_log(log.encoded).appended_at
 
 
+class _Checkers(Observations, Protocol):
+    """The other checkers that this module calls."""
+
+    scout: Scout
+
+
 class FsmWatch:
     """I5 and I9, of commands and snapshots."""
 
     def __init__(
-        self, judge: Judge, cluster: SimCluster, known: Known, broken: Callable[[str, str], None]
+        self, judge: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
     ) -> None:
         """``broken`` is told of every promise that does not hold."""
         self._judge = judge

@@ -8,10 +8,11 @@ Every answer comes once and is true.
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from ...core.state.node_state import RaftState
 from ...errors import (
@@ -35,20 +36,39 @@ from ...errors import (
     StateFullError,
     StorageError,
     TransferFailedError,
+    TransportError,
 )
-from ...log import LogType
-
-if TYPE_CHECKING:
-    from concurrent.futures import Future
-
-    from ...futures import ApplyFuture
-    from ..cluster import SimCluster, SimServer
-    from ..sim.tasks import Group
-    from .invariants import Judge
+from ...futures import ApplyFuture
+from ...log import Log, LogType
+from ...raft import Raft
+from ..sim.server import SimServer
+from ..sim.tasks import Group
+from ..sim_kv import CommandRefused
+from .coverage import Scout
+from .fsm import RestoreWatch
+from .state import ClusterView, Instant, Observations
 
 _ANSWERS = (CommandFailedError, ConflictError, StateFullError)
 """What the state machines of ``pyraft.store`` raise."""
 _SENSIBLE = (NotAppliedError, OutcomeUnknownError, RaftShutdownError, FSMFailedError, *_ANSWERS)
+
+
+class _Timekeeper(Protocol):
+    def instant(self, server: str) -> Instant: ...
+
+
+class _Checkers(Observations, Protocol):
+    """The other checkers that this module calls."""
+
+    scout: Scout
+    restores: RestoreWatch
+
+    @property
+    def timekeeper(self) -> _Timekeeper: ...
+
+    def check_change(self, server: str, future: Any) -> None: ...
+
+    def check_snapshot(self, raft: Raft, applied: int, index: int) -> None: ...
 
 
 class _Watched:
@@ -69,8 +89,9 @@ class _Watched:
 class FutureWatch:
     """The futures of every incarnation that still runs."""
 
-    def __init__(self, cluster: SimCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, judge: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
         """``broken`` is told of every promise that does not hold."""
+        self._judge = judge
         self._cluster = cluster
         self._broken = broken
         self._watched: dict[Group, list[_Watched]] = {}
@@ -120,7 +141,7 @@ class FutureWatch:
         scheduler.undisturbed = before
 
     def _check_success(self, server: SimServer, watched: _Watched) -> None:
-        judge = self._cluster.judge
+        judge = self._judge
         command, index = watched.command, watched.future.index
         entry = judge.committed[index] if 0 < index < len(judge.committed) else None
         if entry is None or entry.data != command:
@@ -148,14 +169,14 @@ class FutureWatch:
             )
         if isinstance(error, RaftError) and not isinstance(error, _SENSIBLE):
             self._broken("I11", f"the future of {watched.command!r} failed with {error!r}")
-        judge, index = self._cluster.judge, getattr(watched.future, "_index", 0)
+        judge, index = self._judge, getattr(watched.future, "_index", 0)
         is_committed = 0 < index < len(judge.committed) and judge.committed[index].data == watched.command
         if is_committed and _says_not_applied(error):
             self._broken(
                 "I11",
                 f"{watched.command!r} failed as not applied, and is committed as entry {index}: {error!r}",
             )
-        self._cluster.judge.scout.future_failed(error)
+        self._judge.scout.future_failed(error)
 
     def _check_unchanged(self, watched: _Watched) -> None:
         error, value = _said(watched.future)
@@ -253,8 +274,9 @@ class Asked:
         restores: ``Seen.restores`` of the server at the answer.
     """
 
-    def __init__(self, cluster: SimCluster, server: SimServer, kind: Kind, target: str | None) -> None:
-        judge = cluster.judge
+    def __init__(
+        self, judge: _Checkers, cluster: ClusterView, server: SimServer, kind: Kind, target: str | None
+    ) -> None:
         seen = judge.seen(server.id)
         self.server = server
         self.group: Group = server.group
@@ -277,8 +299,9 @@ class Asked:
 class QuestionWatch:
     """The questions of every incarnation that still runs."""
 
-    def __init__(self, cluster: SimCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, judge: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
         """``broken`` is told of every promise that does not hold."""
+        self._judge = judge
         self._cluster = cluster
         self._broken = broken
         self._asked: dict[Group, list[Asked]] = {}
@@ -286,9 +309,9 @@ class QuestionWatch:
 
     def asking(self, server: SimServer, kind: Kind, target: str | None = None) -> Asked:
         """A program is about to ask ``server``."""
-        asked = Asked(self._cluster, server, kind, target)
+        asked = Asked(self._judge, self._cluster, server, kind, target)
         if kind is Kind.CHANGE and any(one.group is asked.group for one in self._open[kind]):
-            self._cluster.judge.scout.reached("two changes at once")
+            self._judge.scout.reached("two changes at once")
         return asked
 
     def asked(self, asked: Asked, future: Future[Any]) -> None:
@@ -335,7 +358,7 @@ class QuestionWatch:
         with suppress(ValueError):  # its incarnation is over
             self._open[asked.kind].remove(asked)
         error = future.exception(0)
-        judge = self._cluster.judge
+        judge = self._judge
         asked.restores = judge.seen(asked.server.id).restores
         if error is not None:
             if not isinstance(error, (*_EXPECTED_RPC_ERRORS[asked.kind], RaftShutdownError)):
@@ -352,7 +375,7 @@ class QuestionWatch:
             self._check_success(judge, asked, future.result(0))
         scheduler.undisturbed = before
 
-    def _check_reason(self, judge: Judge, asked: Asked, error: BaseException) -> None:
+    def _check_reason(self, judge: _Checkers, asked: Asked, error: BaseException) -> None:
         """I11: the server has not said what it must know to be wrong."""
         id, what = asked.server.id, f"{asked.kind.value} of {asked.server.id}"
         if (
@@ -371,7 +394,7 @@ class QuestionWatch:
             if id in asked.voters and seen.disk.members.is_voter(id) and asked.is_grown_up:
                 self._broken("I11", f"a {what} was told that it is no voter, and it is one: {error}")
 
-    def _check_success(self, judge: Judge, asked: Asked, value: Any) -> None:
+    def _check_success(self, judge: _Checkers, asked: Asked, value: Any) -> None:
         match asked.kind:
             case Kind.READ:
                 self._check_read(judge, asked, value)
@@ -397,7 +420,7 @@ class QuestionWatch:
                     self._broken("I11", f"a {asked.kind.value} of {asked.server.id} succeeded uncommitted")
                 judge.scout.reached("state restored from outside")
 
-    def _check_read(self, judge: Judge, asked: Asked, index: int) -> None:
+    def _check_read(self, judge: _Checkers, asked: Asked, index: int) -> None:
         """I13: it covers all that was committed before the question, and the FSM holds it."""
         id, seen = asked.server.id, judge.seen(asked.server.id)
         if index < asked.committed:
@@ -430,7 +453,7 @@ class QuestionWatch:
         if judge.last_term > asked.leaders_term:
             judge.scout.reached("read through an election")
 
-    def _check_verified(self, judge: Judge, asked: Asked) -> None:
+    def _check_verified(self, judge: _Checkers, asked: Asked) -> None:
         """I13: at some instant after the question a majority of its voters had not left its term.
 
         Terms only grow, so the instant of the question is the best one.
@@ -448,7 +471,7 @@ class QuestionWatch:
             f"it: {asked.terms}",
         )
 
-    def _check_transfer(self, judge: Judge, asked: Asked) -> None:
+    def _check_transfer(self, judge: _Checkers, asked: Asked) -> None:
         """The target has led a later term than the server did when it was asked."""
         id = asked.server.id
         later = [judge.leader_of(term) for term in range(asked.led_in + 1, judge.last_term + 1)]
@@ -460,3 +483,45 @@ class QuestionWatch:
                 f"{id} says that it has handed over to {asked.target or 'somebody'}; later leaders were {later}",
             )
         judge.scout.reached("transfer succeeded")
+
+
+class Outcome:
+    """What became of one command.
+
+    Attributes:
+        error: None once it succeeded; TimeoutError while there is no answer.
+        index: the log index of a command that succeeded.
+        certain: False if it may be applied later although there is an error.
+        asked_at: the instant at which ``apply`` was called.
+        answered_at: the instant at which its future was done.
+        gave_up: the caller stopped waiting before that.
+        in_haste: the caller waited for less than a healthy cluster may need.
+        has_raised: ``error`` is what the state machine answered.
+    """
+
+    def __init__(self, command: bytes | Log, in_haste: bool = False) -> None:
+        self.command = command
+        self.in_haste = in_haste
+        self.value: Any = None
+        self.index = 0
+        self.error: BaseException | None = TransportError("connection refused")
+        self.certain = True
+        self.asked_at = 0.0
+        self.answered_at = 0.0
+        self.gave_up = False
+        self.has_raised = False
+
+    def fail(self, error: BaseException) -> None:
+        """Note ``error``, and whether it leaves the outcome open."""
+        self.error = error
+        self.certain = _is_certain(error)
+
+
+def _is_certain(error: BaseException) -> bool:
+    if isinstance(error, NotAppliedError):
+        return True
+    if isinstance(error, CommandRefused):
+        return not error.has_applied
+    if isinstance(error, RaftShutdownError):
+        return not error.outcome_unknown
+    return not isinstance(error, RaftError | TimeoutError)  # others are the FSM's answer

@@ -72,7 +72,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple
 
 from ...configuration import Configuration
 from ...core.rules.election import Ballot
@@ -85,23 +85,19 @@ from ...raft import Raft
 from ...snapshots.base import SnapshotMeta
 from ..sim.disk import StoredSnapshot, Transaction
 from ..sim.line_preemption import unseen
+from ..sim.server import SimServer
+from ..sim.tasks import Group
 from ..sim.violation import Violation as Violation
-from .coverage import Scout
+from .coverage import Coverage, Scout
 from .disk import DiskWatch
 from .election import Candidacies, OfficeWatch, VoteWatch
 from .fsm import FsmWatch, RestoreWatch
-from .futures import FutureWatch, Kind, QuestionWatch
+from .futures import FutureWatch, Kind, Outcome, QuestionWatch
 from .membership import MemberWatch, Roster, StrangerWatch
 from .messages import MessageWatch
 from .shutdown import Ends
-from .state import Known, Seen, SnapshotWatch
+from .state import ClusterView, Known, Seen, SnapshotWatch
 from .timing import Timekeeper
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from ..harness.workload import Outcome
-    from ..sim.tasks import Group
-    from .coverage import Coverage
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -154,14 +150,14 @@ class Judge:
         offices, disks, messages, machines, ends: watch what their modules say.
     """
 
-    def __init__(self, cluster: SimCluster) -> None:
+    def __init__(self, cluster: ClusterView) -> None:
         self._cluster = cluster
         self.known = known = Known()
         self.calm_since = inf
-        self.scout = Scout(cluster)
-        self.futures = FutureWatch(cluster, self.broken)
-        self.questions = QuestionWatch(cluster, self.broken)
-        self.timekeeper = Timekeeper(cluster, self.broken)
+        self.scout = Scout(self, cluster)
+        self.futures = FutureWatch(self, cluster, self.broken)
+        self.questions = QuestionWatch(self, cluster, self.broken)
+        self.timekeeper = Timekeeper(self, cluster, self.broken)
         self.vote_watch = VoteWatch(self.broken)
         self.candidacies = Candidacies(self.broken)
         self.snapshot_watch = SnapshotWatch(self.broken)

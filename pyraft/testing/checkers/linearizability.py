@@ -18,9 +18,9 @@ from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from ...errors import ConfigError
-from ..harness.arguments import check_count
+from ..sim.arguments import check_count
+from ..sim.violation import Violation
 from ..sim_kv import KvModel
-from .invariants import Violation
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ Who counts on which server, by what is committed and by what is in anybody's log
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...configuration import Configuration, Server, Suffrage, decode_configuration
 from ...core.rules.log_checksum import decode_lineage
@@ -26,10 +26,8 @@ from ...messages import (
     RequestVoteResponse,
 )
 from ..sim.disk import Transaction
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from .state import Seen
+from ..sim.server import SimServer
+from .state import ClusterView, Seen
 
 
 class MemberWatch:
@@ -227,7 +225,7 @@ class Roster:
     """Answers questions about members; it judges nothing."""
 
     def __init__(
-        self, cluster: SimCluster, seen: Mapping[str, Seen], watch: Callable[[], MemberWatch]
+        self, cluster: ClusterView, seen: Mapping[str, Seen], watch: Callable[[], MemberWatch]
     ) -> None:
         """``watch`` knows the committed configuration, ``seen`` what is on each server's disk."""
         self._cluster = cluster

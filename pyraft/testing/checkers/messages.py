@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ...core.state.node_state import RaftState
 from ...messages import (
@@ -20,20 +20,31 @@ from ...messages import (
     TimeoutNowRequest,
     TimeoutNowResponse,
 )
-from .election import Refusals
-from .state import Seen
+from ..sim.server import SimServer
+from .coverage import Scout
+from .disk import DiskWatch
+from .election import Candidacies, Refusals, VoteWatch
+from .membership import StrangerWatch
+from .state import ClusterView, Known, Observations, Seen
+from .timing import Timekeeper
 
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from .invariants import Judge
-    from .state import Known
+
+class _Checkers(Observations, Protocol):
+    """The other checkers that this module calls."""
+
+    scout: Scout
+    strangers: StrangerWatch
+    timekeeper: Timekeeper
+    vote_watch: VoteWatch
+    candidacies: Candidacies
+    disks: DiskWatch
 
 
 class MessageWatch:
     """I1 to I3, I6, I8 and I10, of messages."""
 
     def __init__(
-        self, judge: Judge, cluster: SimCluster, known: Known, broken: Callable[[str, str], None]
+        self, judge: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
     ) -> None:
         """``broken`` is told of every promise that does not hold."""
         self._judge = judge

@@ -8,29 +8,35 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from threading import get_ident
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ...errors import CorruptStoreError, FSMFailedError, NodeFailedError, StorageError
+from ...raft import Raft
 from ..sim.scheduler import Scheduler
-from ..sim.tasks import Killed
+from ..sim.server import SimServer
+from ..sim.tasks import Group, Killed, SimTask
 from ..sim.violation import Violation
-
-if TYPE_CHECKING:
-    from ...raft import Raft
-    from ..cluster import SimCluster, SimServer
-    from ..sim.tasks import Group, SimTask
-    from .invariants import Judge
-    from .state import Known
+from .coverage import Scout
+from .futures import FutureWatch, QuestionWatch
+from .state import ClusterView, Known, Observations
 
 _ENDS_WITHIN = 0.05  # virtual seconds
 _HELD_AT_MOST = 60.0  # virtual seconds for which threads that are held now and then may outlast their server
+
+
+class _Checkers(Observations, Protocol):
+    """The other checkers that this module calls."""
+
+    scout: Scout
+    futures: FutureWatch
+    questions: QuestionWatch
 
 
 class Ends:
     """I11 and I12, of an incarnation that is over."""
 
     def __init__(
-        self, judge: Judge, cluster: SimCluster, known: Known, broken: Callable[[str, str], None]
+        self, judge: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
     ) -> None:
         """``broken`` is told of every promise that does not hold."""
         self._judge = judge

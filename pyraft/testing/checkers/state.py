@@ -24,8 +24,9 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+from ...config import Config
 from ...configuration import Configuration, decode_configuration
 from ...core.rules.election import Ballot
 from ...core.state.node_state import BALLOT_KEY, RaftState, load_ballot
@@ -34,9 +35,49 @@ from ...log import Log, LogType
 from ...logstore.base import StableStore
 from ...snapshots.base import SnapshotMeta
 from ..sim.disk import StoredSnapshot, Transaction
+from ..sim.network import SimNetwork
+from ..sim.scheduler import Scheduler
+from ..sim.server import SimServer
 
-if TYPE_CHECKING:
-    from ..cluster import SimServer
+
+class ClusterView(Protocol):
+    """The part of a simulated cluster that checkers may use. They observe it and never drive it."""
+
+    scheduler: Scheduler
+    network: SimNetwork
+    servers: dict[str, SimServer]
+    config: Config
+    configuration: Configuration
+    is_recovering: bool
+
+    @property
+    def now(self) -> float: ...
+
+    def describe(self) -> str: ...
+
+    def written_anew(self, state: bytes) -> bytes: ...
+
+
+class Observations(Protocol):
+    """The part of ``Judge`` that any checker may query.
+
+    A checker that also calls other checkers extends this protocol with the ones that it needs.
+    """
+
+    @property
+    def committed(self) -> list[Log]: ...
+
+    @property
+    def last_term(self) -> int: ...
+
+    @property
+    def members(self) -> Configuration: ...
+
+    def seen(self, server: str) -> Seen: ...
+
+    def leader_of(self, term: int) -> str | None: ...
+
+    def is_lost(self, server: SimServer) -> bool: ...
 
 
 class Known:
@@ -380,3 +421,13 @@ def window_of(server: SimServer, seen: Seen) -> str | None:
 def snapshot_step(stored: StoredSnapshot, seen: Seen) -> Step:
     """Whose snapshot it is: a leader sends those that say something new."""
     return Step.LEADERS_SNAPSHOT if stored.meta.index > seen.commit else Step.OWN_SNAPSHOT
+
+
+class Instant:
+    """When something happened, and how long the server had been unable to act until then."""
+
+    __slots__ = ("at", "excused")
+
+    def __init__(self, at: float = 0.0, excused: float = 0.0) -> None:
+        self.at = at
+        self.excused = excused

@@ -18,8 +18,8 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Set
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Set
+from contextlib import contextmanager, suppress
 from enum import Enum
 from functools import reduce
 from pathlib import Path
@@ -35,6 +35,23 @@ _PROGRAM = "from pyraft.testing.conformance.common import _live; _live()"
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _ATOMS = (int, float, complex, str, bytes, bytearray, type(None), Enum)
 _DEEP = 60
+
+
+class _Broken(Exception):
+    """A promise is broken; the text says what was seen."""
+
+
+@contextmanager
+def checking(subject: str, promise: Callable[..., None]) -> Iterator[None]:
+    """Turn any error in the block into an AssertionError that names ``promise`` and quotes its docstring."""
+    try:
+        yield
+    except Exception as error:
+        finding = str(error) if isinstance(error, _Broken) else f"it raised {error!r}"
+        reason = " ".join((promise.__doc__ or "").split())
+        raise AssertionError(
+            f"the {subject} breaks the promise {promise.__name__}: {finding}. Promised: {reason}"
+        ) from error
 
 
 class MemorySink(SnapshotSink):

@@ -16,12 +16,9 @@ from typing import Any
 from ...errors import LogNotFoundError
 from ...log import Log, LogType
 from ...logstore.base import LogStore, StableStore
+from .common import _Broken
 
 NO_LIMIT = 1 << 40
-
-
-class _Broken(Exception):
-    """A promise is broken; the text says what was seen."""
 
 
 class _Bench:

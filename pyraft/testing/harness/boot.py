@@ -5,26 +5,36 @@ Between a user's state machine and its server: the judge and the faults see what
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import Any, BinaryIO, Protocol
 
 from ...core.state.node_state import is_empty
 from ...errors import RaftError
 from ...fsm import FSM, BatchingFSM, refuse_coroutines
 from ...log import Log
 from ...raft import Raft, bootstrap_cluster
+from ...runtime.limits import Limits
+from ..checkers.invariants import Judge
+from ..checkers.state import ClusterView
 from ..sim.network import SimTransport
 from ..sim.runtime import SimRuntime, UnseenRuntime
+from ..sim.server import SimServer
 from ..sim.stores import DraftReader, SimSnapshotStore, SimStore, SnapshotReader
 from ..sim.tasks import Group
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster
-    from ..sim.server import SimServer
+from ..sim_kv import CommandRefused
 
 
-def bootstrap(cluster: SimCluster, server: SimServer) -> None:
+class BootContext(ClusterView, Protocol):
+    """The part of a simulated cluster that is needed to start a server."""
+
+    judge: Judge
+    limits: Limits
+    make_fsm: Callable[[], FSM]
+    refusal: Callable[[bytes], CommandRefused | None]
+
+
+def bootstrap(cluster: BootContext, server: SimServer) -> None:
     """Write the first configuration on its disk."""
     runtime = SimRuntime(cluster.scheduler, Group(f"{server.id}-bootstrap"), server.clock)
     store = SimStore(server.disk, runtime, is_servers=True)
@@ -35,7 +45,7 @@ def bootstrap(cluster: SimCluster, server: SimServer) -> None:
     )
 
 
-def boot(cluster: SimCluster, server: SimServer, group: Group) -> None:
+def boot(cluster: BootContext, server: SimServer, group: Group) -> None:
     """Open the server, on a thread of its own process."""
     kind = SimRuntime if cluster.scheduler.lines is None else UnseenRuntime
     runtime = kind(cluster.scheduler, group, server.clock)
@@ -65,7 +75,7 @@ def boot(cluster: SimCluster, server: SimServer, group: Group) -> None:
     raft.start()
 
 
-def watch_fsm(cluster: SimCluster, server: SimServer, fsm: FSM, runtime: SimRuntime) -> None:
+def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRuntime) -> None:
     """Let the judge and the faults see the user's state machine; its class stays as it is."""
     own_apply = fsm.apply
 

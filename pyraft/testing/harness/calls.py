@@ -6,21 +6,19 @@ Lets a leader send its newest snapshot to a server at any moment, whether that n
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...configuration import Server
 from ...errors import NothingNewToSnapshotError, RaftError, TransportError
 from ...messages import InstallSnapshotRequest
+from ...raft import Raft
 from ..checkers.futures import Kind
 from ..sim.runtime import SimSignal
-
-if TYPE_CHECKING:
-    from concurrent.futures import Future
-
-    from ...raft import Raft
-    from ..cluster import SimCluster, SimServer
+from ..sim.server import SimServer
+from .cluster import BaseCluster
 
 Question = Callable[["Raft"], "Future[Any]"]
 """Makes a future, as ``lambda raft: raft.verify_leader()``."""
@@ -49,7 +47,7 @@ class Reply:
 
 
 def ask(
-    cluster: SimCluster,
+    cluster: BaseCluster,
     server: SimServer,
     kind: Kind,
     question: Question,
@@ -100,7 +98,7 @@ class Taken:
     is_due = False
 
 
-def spawn_sender(cluster: SimCluster, leader: SimServer, peer: SimServer, after: float = 0.0) -> Taken:
+def spawn_sender(cluster: BaseCluster, leader: SimServer, peer: SimServer, after: float = 0.0) -> Taken:
     """Let the leader take a snapshot and send it ``after`` so long; return what tells when it is taken."""
     taken, raft = Taken(), leader.raft
     if raft is None or not leader.is_serving:
@@ -110,7 +108,7 @@ def spawn_sender(cluster: SimCluster, leader: SimServer, peer: SimServer, after:
     return taken
 
 
-def _send(cluster: SimCluster, raft: Raft, peer: SimServer, taken: Taken, after: float) -> None:
+def _send(cluster: BaseCluster, raft: Raft, peer: SimServer, taken: Taken, after: float) -> None:
     """On a thread of the leader's process."""
     node = raft._node.context
     leadership = node.leadership

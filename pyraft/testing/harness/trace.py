@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...core.state.node_state import BALLOT_KEY
 from ...log import Log, LogType
@@ -26,12 +26,10 @@ from ...messages import (
     RequestVoteRequest,
     RequestVoteResponse,
 )
-from ..checkers.state import ballot_in
+from ..checkers.state import ClusterView, ballot_in
 from ..sim.disk import StoredSnapshot, Transaction
+from ..sim.server import SimServer
 from ..sim.tasks import SimulationError
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
 
 _MOST = 400_000  # events that are kept, the latest ones
 
@@ -95,7 +93,7 @@ class Recorder:
     def dropped(self) -> int:
         return self._count - len(self.events)
 
-    def attach(self, cluster: SimCluster) -> None:
+    def attach(self, cluster: ClusterView) -> None:
         """Begin to watch; called before the first server starts."""
         self._cluster = cluster
         self._scheduler = cluster.scheduler

@@ -9,25 +9,23 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Container, Sequence
+from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-from ...errors import NotAppliedError, NotLeaderError, RaftError, RaftShutdownError, TransportError
+from ...errors import NotLeaderError, RaftError
 from ...futures import ApplyFuture
 from ...log import Log
-from ..checkers.futures import leads_in
+from ...raft import Raft
+from ..checkers.futures import Outcome, leads_in
 from ..checkers.linearizability import Operation
+from ..sim.arguments import check_command
 from ..sim.runtime import SimSignal
+from ..sim.server import SimServer
 from ..sim_kv import CommandRefused, draw_operation, encode_command
-from .arguments import check_command
-
-if TYPE_CHECKING:
-    from concurrent.futures import Future
-
-    from ...raft import Raft
-    from ..cluster import SimCluster, SimServer
+from .cluster import BaseCluster
 
 
 class Patience(NamedTuple):
@@ -44,50 +42,8 @@ class Patience(NamedTuple):
     is_short: bool = False
 
 
-class Outcome:
-    """What became of one command.
-
-    Attributes:
-        error: None once it succeeded; TimeoutError while there is no answer.
-        index: the log index of a command that succeeded.
-        certain: False if it may be applied later although there is an error.
-        asked_at: the instant at which ``apply`` was called.
-        answered_at: the instant at which its future was done.
-        gave_up: the caller stopped waiting before that.
-        in_haste: the caller waited for less than a healthy cluster may need.
-        has_raised: ``error`` is what the state machine answered.
-    """
-
-    def __init__(self, command: bytes | Log, in_haste: bool = False) -> None:
-        self.command = command
-        self.in_haste = in_haste
-        self.value: Any = None
-        self.index = 0
-        self.error: BaseException | None = TransportError("connection refused")
-        self.certain = True
-        self.asked_at = 0.0
-        self.answered_at = 0.0
-        self.gave_up = False
-        self.has_raised = False
-
-    def fail(self, error: BaseException) -> None:
-        """Note ``error``, and whether it leaves the outcome open."""
-        self.error = error
-        self.certain = _is_certain(error)
-
-
-def _is_certain(error: BaseException) -> bool:
-    if isinstance(error, NotAppliedError):
-        return True
-    if isinstance(error, CommandRefused):
-        return not error.has_applied
-    if isinstance(error, RaftShutdownError):
-        return not error.outcome_unknown
-    return not isinstance(error, RaftError | TimeoutError)  # others are the FSM's answer
-
-
 def submit_all(
-    cluster: SimCluster,
+    cluster: BaseCluster,
     server: SimServer,
     commands: Sequence[bytes | Log],
     patience: Patience,
@@ -116,7 +72,7 @@ def submit_all(
 
 
 def _ask(
-    cluster: SimCluster,
+    cluster: BaseCluster,
     server: SimServer,
     raft: Raft,
     outcomes: list[Outcome],
@@ -159,7 +115,7 @@ def _ask(
     over.set()
 
 
-def _note_instant(cluster: SimCluster, outcome: Outcome, future: Future[Any]) -> None:
+def _note_instant(cluster: BaseCluster, outcome: Outcome, future: Future[Any]) -> None:
     outcome.answered_at = outcome.answered_at or cluster.now  # callbacks come after those who wait
     if outcome.gave_up:
         cluster.judge.scout.reached("answer after the caller gave up")
@@ -175,7 +131,7 @@ class KvClient:
 
     def __init__(
         self,
-        cluster: SimCluster,
+        cluster: BaseCluster,
         name: str,
         rate: float,
         keys: int,
@@ -292,7 +248,7 @@ class CommandClient(KvClient):
 
     def __init__(
         self,
-        cluster: SimCluster,
+        cluster: BaseCluster,
         name: str,
         rate: float,
         burst: int,

@@ -9,17 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from random import Random
 
 from ...errors import RaftError
 from ...runtime.limits import Limits
 from ..harness.calls import spawn_sender
+from ..harness.cluster import BaseCluster
+from ..sim.server import SimServer
 from ..sim.tasks import ServerDownError
-
-if TYPE_CHECKING:
-    from random import Random
-
-    from ..cluster import SimCluster, SimServer
 
 _PATIENCE = 2.0  # virtual seconds
 _ELECTIONS = 10  # election timeouts within which the others have another leader
@@ -39,7 +36,7 @@ class HalfDone:
     Processes die and not machines: no machine would be back before its leader notices, as these servers are.
     """
 
-    def __init__(self, cluster: SimCluster) -> None:
+    def __init__(self, cluster: BaseCluster) -> None:
         self._cluster = cluster
 
     def check(self) -> None:

@@ -7,14 +7,12 @@ runs on the thread of the fault.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
 from ...core.state.node_state import RaftState
 from ..checkers.availability import can_elect
+from ..harness.cluster import BaseCluster
+from ..sim.server import SimServer
 from .final import AtRest
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
 
 _LOOK_EVERY = 0.005  # virtual seconds
 _ELECTIONS = 40
@@ -29,7 +27,7 @@ _LEADERS = 4  # that may come and go before one stays: a voter may have taken a 
 class Aftermath:
     """Waits for what is due, and says what is missing if that takes too long."""
 
-    def __init__(self, cluster: SimCluster) -> None:
+    def __init__(self, cluster: BaseCluster) -> None:
         self._cluster = cluster
         self._at_rest = AtRest(cluster, cluster.judge.broken)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...core.rules.bootstrap import is_grown_up
 from ...core.rules.election import LogPosition
@@ -15,14 +15,14 @@ from ...core.state.node_state import RaftState
 from ...errors import EnqueueTimeoutError, RaftError
 from ..checkers.futures import Kind
 from ..conformance.common import captured_bytes
+from ..harness.cluster import BaseCluster
+from ..sim.server import SimServer
 from ..sim.tasks import ServerDownError
 from ..sim.violation import Violation
 from .crash_recovery import HalfDone
+from .drill import Drill
 from .latency import Crowds
 from .leadership import Offices, Survival
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
 
 _READS_WITHIN = 10.0  # virtual seconds, while nothing is wrong
 
@@ -35,7 +35,7 @@ _NOTHING_UNAPPLIED: Any = {"max_command_bytes": 1, "max_uncommitted_bytes": 1, "
 class EndChecks:
     """Runs a cluster, whose faults have ended, and looks at what becomes of it."""
 
-    def __init__(self, cluster: SimCluster) -> None:
+    def __init__(self, cluster: BaseCluster) -> None:
         self._cluster = cluster
         self._judge = cluster.judge
         self._at_rest = AtRest(cluster, cluster.judge.broken)
@@ -43,6 +43,7 @@ class EndChecks:
         self._offices = Offices(cluster, cluster.judge.broken)
         self._crowds = Crowds(cluster, cluster.judge.broken)
         self._half_done = HalfDone(cluster)
+        self._drill = Drill(cluster, cluster.judge.broken)
 
     def check_liveness(self, timeout: float) -> None:
         """I14: somebody leads and new commands succeed.
@@ -68,6 +69,10 @@ class EndChecks:
             "I14",
             f"no new command succeeded within {timeout:g} s after the faults ended\n{cluster.describe()}",
         )
+
+    def check_latency(self) -> None:
+        """Check that requests to a healthy cluster complete within a few round trips."""
+        self._drill.check_latency()
 
     def check_equal_states(self, timeout: float) -> None:
         """I14, I5: every server applies the whole log, and all end in the same state.
@@ -145,7 +150,7 @@ class EndChecks:
             Violation: it does not.
         """
         cluster = self._cluster
-        self._judge.timekeeper.check_end_at_work()
+        self._drill.check_end_at_work()
         for server in cluster.servers.values():
             if server.raft is None or not server.is_up:
                 continue
@@ -157,7 +162,7 @@ class EndChecks:
 class AtRest:
     """Looks at every member of a cluster that nobody asks for anything."""
 
-    def __init__(self, cluster: SimCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
         """``broken`` is told of every promise that does not hold."""
         self._cluster = cluster
         self._broken = broken

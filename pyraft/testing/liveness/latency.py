@@ -6,21 +6,19 @@ Exercises with many who ask at once, while nothing is wrong: everybody is answer
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...errors import EnqueueTimeoutError, LeadershipTransferInProgressError, RaftError
+from ...futures import ApplyFuture
 from ...log import LogType
+from ...raft import Raft
 from ..checkers.futures import Kind, leads_in
+from ..harness.cluster import BaseCluster
+from ..sim.server import SimServer
 from ..sim_kv import KvFsm, encode_command
-
-if TYPE_CHECKING:
-    from concurrent.futures import Future
-
-    from ...futures import ApplyFuture
-    from ...raft import Raft
-    from ..cluster import SimCluster, SimServer
 
 _LATENCY = 0.02  # virtual seconds until a thread that is woken goes on, others first
 _LOOK_EVERY = 0.00002
@@ -45,7 +43,7 @@ _ELECTIONS = 15  # election timeouts within which another one leads
 class Exercises:
     """What the drill does besides asking for barriers."""
 
-    def __init__(self, cluster: SimCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
         """``broken`` is told of every promise that does not hold."""
         self._cluster = cluster
         self._broken = broken
@@ -340,7 +338,7 @@ class Exercises:
 class Crowds:
     """Lets many ask one server."""
 
-    def __init__(self, cluster: SimCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
         """``broken`` is told of every promise that does not hold."""
         self._cluster = cluster
         self._broken = broken

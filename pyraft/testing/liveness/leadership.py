@@ -8,15 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random
-from typing import TYPE_CHECKING
 
 from ...core.state.node_state import RaftState
 from ...errors import RaftError
 from ..checkers.futures import Kind
+from ..harness.cluster import BaseCluster
+from ..sim.server import SimServer
 from ..sim.tasks import ServerDownError
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
 
 _TRIES = 4  # a thread may be passed over for long, but not each time
 _TERMS = 2  # that a server has stood in by itself: one of them nobody else reaches by chance
@@ -34,7 +32,7 @@ _LEADERS = 4  # that may come and go before one stays: a thread may be passed ov
 class Offices:
     """Looks at a cluster whose members are all there, and that nobody asks for anything."""
 
-    def __init__(self, cluster: SimCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
         """``broken`` is told of every promise that does not hold."""
         self._cluster = cluster
         self._broken = broken
@@ -146,7 +144,7 @@ class Offices:
 class Survival:
     """What the others do without those that are lost."""
 
-    def __init__(self, cluster: SimCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
         """``broken`` is told of every promise that does not hold."""
         self._cluster = cluster
         self._broken = broken

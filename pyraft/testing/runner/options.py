@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from ...errors import ConfigError
-from ..faults.base import check_go_together
+from ..cluster import check_go_together
 from ..faults.episodes import Episodes
 from ..faults.profiles import KINDS
 from ..scenario import KIND_OF, OF_SHORT_COMMANDS, ClientSpec, FaultSpec, Scenario, draw_scenario

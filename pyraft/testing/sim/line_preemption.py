@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from threading import Lock, get_ident
 from types import CodeType, FrameType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from ... import log
 from ...errors import ConfigError
@@ -26,9 +26,7 @@ from ...transport._grpc import entries as grpc_entries
 from ...transport._grpc import entries as wire_fields
 from ...transport._tcp import entries as tcp_entries
 from ...transport._tcp import values as tcp_values
-
-if TYPE_CHECKING:
-    from .scheduler import Scheduler
+from .tasks import SchedulerView
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -85,7 +83,7 @@ def unseen(call: Callable[P, T]) -> Callable[P, T]:
 class LinePreemption(ABC):
     """Lets the scheduler switch with a probability at every line of production code."""
 
-    def __init__(self, scheduler: Scheduler, probability: float) -> None:
+    def __init__(self, scheduler: SchedulerView, probability: float) -> None:
         self._scheduler = scheduler
         self._probability = probability
         self._random = scheduler.random("lines")
@@ -119,7 +117,7 @@ class LinePreemption(ABC):
 class _TracedLines(LinePreemption):
     """By ``sys.settrace``: every call of every function costs."""
 
-    def __init__(self, scheduler: Scheduler, probability: float) -> None:
+    def __init__(self, scheduler: SchedulerView, probability: float) -> None:
         super().__init__(scheduler, probability)
         self._codes: list[CodeType] = []  # so that no other one gets the identity of one that is known
         self._trace = self._tracer()
@@ -280,7 +278,7 @@ if sys.version_info >= (3, 12):
     _monitor = _Monitor()
 
 
-def line_preemption(scheduler: Scheduler, probability: float) -> LinePreemption:
+def line_preemption(scheduler: SchedulerView, probability: float) -> LinePreemption:
     """What interrupts tasks of ``scheduler`` on this version of Python."""
     if sys.version_info >= (3, 12):
         return _MonitoredLines(scheduler, probability)

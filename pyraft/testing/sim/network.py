@@ -20,8 +20,6 @@ from typing import Any, BinaryIO, Protocol, TypeVar
 from ...configuration import Server
 from ...errors import NotDeliveredError, RaftError, TransportError
 from ...messages import (
-    AnyRequest,
-    AnyResponse,
     AppendEntriesResponse,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
@@ -31,23 +29,13 @@ from ...messages import (
 from ...transport._grpc.codec import METHODS, Method
 from ...transport._snapshot_stream import SnapshotReceiver, SnapshotSender
 from ...transport.base import AppendPipeline, IncomingRpc, RpcHandler, Transport
-from .rpc import SNAPSHOT_CHUNK_BYTES, Call, SnapshotStream, Stream
+from .rpc import SNAPSHOT_CHUNK_BYTES, Answer, Call, NetworkWatcher, SnapshotStream, Stream
 from .runtime import SimRuntime
 from .scheduler import Scheduler
 
-Answer = Response | RaftError
-R = TypeVar("R")
 T = TypeVar("T")
 
 _DECODED = 1000  # messages that are kept
-
-
-class NetworkWatcher(Protocol):
-    """Sees every message at the moment when it is sent."""
-
-    def request_sent(self, src: str, dst: str, request: AnyRequest) -> None: ...
-
-    def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None: ...
 
 
 class NetworkJournal(Protocol):

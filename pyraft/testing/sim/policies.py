@@ -11,12 +11,10 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from ...errors import ConfigError
-
-if TYPE_CHECKING:
-    from .tasks import SimTask
+from .tasks import SimTask
 
 
 class Policy(ABC):

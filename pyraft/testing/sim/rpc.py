@@ -9,17 +9,20 @@ import zlib
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol, TypeVar
 
 from ...configuration import Server
 from ...errors import NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ...messages import (
+    AnyRequest,
+    AnyResponse,
     AppendEntriesRequest,
     AppendEntriesResponse,
     AskRequest,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
     Request,
+    Response,
 )
 from ...transport._grpc.codec import (
     PIPELINE,
@@ -34,16 +37,75 @@ from ...transport._grpc.codec import (
 from ...transport._snapshot_stream import CHUNKS_AHEAD, DEAD_SECONDS, SnapshotReceiver, SnapshotSender
 from ...transport.base import AppendPipeline
 from .runtime import SimRuntime, SimSignal
+from .scheduler import Scheduler
 
-if TYPE_CHECKING:
-    from .network import Answer, R, SimNetwork, SimTransport
-
+Answer = Response | RaftError
+R = TypeVar("R")
 
 _PROBE_SECONDS = 10.0
 """After so long real transports send something on an idle connection, and a machine that was restarted resets it."""
 
 SNAPSHOT_CHUNK_BYTES = 64
 """Small, so that small snapshots take many messages."""
+
+
+class NetworkWatcher(Protocol):
+    """Sees every message at the moment when it is sent."""
+
+    def request_sent(self, src: str, dst: str, request: AnyRequest) -> None: ...
+
+    def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None: ...
+
+
+class NetworkView(Protocol):
+    """The part of ``SimNetwork`` that calls and streams use."""
+
+    scheduler: Scheduler
+    watchers: list[NetworkWatcher]
+    counts: dict[str, int]
+
+    def serving(self, address: str) -> TransportView | None: ...
+
+    def reachable(self, src: str, dst: str) -> bool: ...
+
+    def transit(self, src: str, dst: str) -> float | None: ...
+
+    def tells_of_break(self) -> float | None: ...
+
+    def decoded(self, decode: Callable[[bytes], R], payload: bytes) -> R: ...
+
+    def followed(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]: ...
+
+    def carry(
+        self, src: str, dst: str, payload: bytes, arrive: Callable[[], None], may_double: bool = True
+    ) -> None: ...
+
+
+class TransportView(Protocol):
+    """The part of ``SimTransport`` that calls and streams use."""
+
+    runtime: SimRuntime
+
+    @property
+    def network(self) -> NetworkView: ...
+
+    @property
+    def local_address(self) -> str: ...
+
+    def receive(
+        self,
+        src: str,
+        method: Method,
+        payload: bytes,
+        respond: Callable[[Request, Answer], None],
+        is_abandoned: Callable[[], bool],
+    ) -> None: ...
+
+    def receive_snapshot(
+        self, request: InstallSnapshotRequest, stream: SnapshotStream, receiver: SnapshotReceiver
+    ) -> InstallSnapshotResponse | RaftError | None: ...
+
+    def forget_stream(self, stream: Stream) -> None: ...
 
 
 def encode_answer(encode: Callable[[R], bytes], answer: R | RaftError) -> tuple[bool, bytes]:
@@ -56,7 +118,7 @@ def encode_answer(encode: Callable[[R], bytes], answer: R | RaftError) -> tuple[
 
 
 def decode_answer(
-    network: SimNetwork, decode: Callable[[bytes], R], is_error: bool, payload: bytes
+    network: NetworkView, decode: Callable[[bytes], R], is_error: bool, payload: bytes
 ) -> R | RaftError:
     if not is_error:
         return network.decoded(decode, payload)
@@ -67,7 +129,7 @@ def decode_answer(
 class Call:
     """One request that somebody waits for."""
 
-    def __init__(self, source: SimTransport, dst: str, method: Method) -> None:
+    def __init__(self, source: TransportView, dst: str, method: Method) -> None:
         self.answered = SimSignal(source.runtime)
         self.outcome: Answer | None = None
         self.given_up = False
@@ -94,7 +156,7 @@ class Call:
             return
         self._network.carry(self._src, self.dst, self._payload, arrive)
 
-    def _arrive_where_connected(self, target: SimTransport | None, arrive: Callable[[], None]) -> None:
+    def _arrive_where_connected(self, target: TransportView | None, arrive: Callable[[], None]) -> None:
         if target is self._network.serving(self.dst):
             arrive()
 
@@ -145,7 +207,7 @@ class Lane:
         is_broken: whether it has lost a message; none arrives any more.
     """
 
-    def __init__(self, network: SimNetwork, src: str, dst: str, on_break: Callable[[], None]) -> None:
+    def __init__(self, network: NetworkView, src: str, dst: str, on_break: Callable[[], None]) -> None:
         self._network = network
         self._src = src
         self._dst = dst
@@ -207,7 +269,7 @@ class Slot:
 class Stream(AppendPipeline):
     def __init__(
         self,
-        source: SimTransport,
+        source: TransportView,
         peer: Server,
         on_reply: Callable[[AppendEntriesResponse], None],
         on_error: Callable[[RaftError], None],
@@ -221,7 +283,7 @@ class Stream(AppendPipeline):
         src, dst = source.local_address, peer.address
         self._there = Lane(source.network, src, dst, self._lost_a_message)
         self._back = Lane(source.network, dst, src, self._lost_a_message)
-        self._target: SimTransport | None = None  # who took the first message: a stream is one connection
+        self._target: TransportView | None = None  # who took the first message: a stream is one connection
         self._slots: deque[Slot] = deque()  # at the receiver: requests in order of arrival
         self._ended = False
         self._failure = ""
@@ -321,7 +383,7 @@ class SnapshotStream:
     """A snapshot on its way: pieces there, news of room and the answer back."""
 
     def __init__(
-        self, source: SimTransport, peer: Server, request: InstallSnapshotRequest, sender: SnapshotSender
+        self, source: TransportView, peer: Server, request: InstallSnapshotRequest, sender: SnapshotSender
     ) -> None:
         self.src = source.local_address
         self.dst = peer.address
@@ -331,7 +393,7 @@ class SnapshotStream:
         self._sender = sender
         self._there = Lane(source.network, self.src, self.dst, self._lost_a_message)
         self._back = Lane(source.network, self.dst, self.src, self._lost_a_message)
-        self._target: SimTransport | None = None  # who took the first message: a stream is one connection
+        self._target: TransportView | None = None  # who took the first message: a stream is one connection
         self._receiver: SnapshotReceiver | None = None
         self._dead_since: float | None = None
 
@@ -426,7 +488,7 @@ class SnapshotStream:
         )
 
     def _receive(
-        self, target: SimTransport, request: InstallSnapshotRequest, receiver: SnapshotReceiver
+        self, target: TransportView, request: InstallSnapshotRequest, receiver: SnapshotReceiver
     ) -> None:
         answer = target.receive_snapshot(request, self, receiver)
         if answer is None:

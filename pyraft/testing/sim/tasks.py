@@ -6,18 +6,15 @@ import ctypes
 import logging
 import traceback
 from collections.abc import Callable
+from random import Random
 from threading import Lock
-from typing import TYPE_CHECKING, Any
+from types import FrameType
+from typing import Any, Protocol
 
 from ...runtime.threads import Task
 from .determinism import simulated
 
 _MASK = (1 << 64) - 1
-
-if TYPE_CHECKING:
-    from .runtime import SimLock
-    from .scheduler import Scheduler
-    from .threads import Worker
 
 
 class Killed(BaseException):
@@ -84,6 +81,68 @@ class DriverTurn:
         return self.has_come
 
 
+class Worker(Protocol):
+    """Runs one task after the other.
+
+    Attributes:
+        ident: of the real thread.
+        baton: what the task that runs names to let this one go on.
+        bell: what the driver releases for that, once the task is the scheduler's current one.
+    """
+
+    ident: int
+    baton: Any
+    bell: Lock
+
+    def hand_over(self, baton: Any) -> None:
+        """Let its owner go on, who may be the driver, and wait for the own turn."""
+
+    def retire(self) -> None:
+        """The task ends: the next one may be given to this worker."""
+
+    def frame(self) -> FrameType | None:
+        """Where the task stands."""
+
+
+class LineHooks(Protocol):
+    """Turns line preemption on and off for the task that is running."""
+
+    def begin(self) -> None: ...
+
+    def end(self) -> None: ...
+
+
+class OwnedLock(Protocol):
+    """A lock as deadlock detection sees it."""
+
+    _owner: SimTask | None
+
+
+class SchedulerView(Protocol):
+    """The part of ``Scheduler`` that tasks, workers and line preemption use."""
+
+    time: float
+    current: SimTask
+    undisturbed: bool
+
+    @property
+    def lines(self) -> LineHooks | None: ...
+
+    def random(self, stream: str) -> Random: ...
+
+    def sleep(self, seconds: float) -> None: ...
+
+    def switch(self, may_be_traced: bool = True) -> None: ...
+
+    def park(self, until: float | None = None) -> bool: ...
+
+    def wake(self, task: SimTask) -> None: ...
+
+    def fail(self, error: BaseException) -> None: ...
+
+    def task_ended(self, task: SimTask) -> Any: ...
+
+
 class SimTask(Task):
     """A simulated thread.
 
@@ -98,7 +157,7 @@ class SimTask(Task):
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        scheduler: SchedulerView,
         number: int,
         name: str,
         group: Group,
@@ -126,7 +185,7 @@ class SimTask(Task):
         self.killed = False
         self.ended = False
         self.given_up = False  # it blocks, or loops, where the scheduler cannot see it
-        self.waits_for: SimLock | None = None
+        self.waits_for: OwnedLock | None = None
         self.waits_in: Group | None = None  # whose thing it waits for
         self._scheduler = scheduler
         self._run: Callable[[], None] | None = run

@@ -17,37 +17,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from threading import Lock, Thread
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any
 
 from .determinism import unwatch_thread, watch_thread
 from .line_preemption import IS_TRACED
-from .tasks import DriverTurn, SimTask
-
-if TYPE_CHECKING:
-    from .scheduler import Scheduler
-
-
-class Worker(Protocol):
-    """Runs one task after the other.
-
-    Attributes:
-        ident: of the real thread.
-        baton: what the task that runs names to let this one go on.
-        bell: what the driver releases for that, once the task is the scheduler's current one.
-    """
-
-    ident: int
-    baton: Any
-    bell: Lock
-
-    def hand_over(self, baton: Any) -> None:
-        """Let its owner go on, who may be the driver, and wait for the own turn."""
-
-    def retire(self) -> None:
-        """The task ends: the next one may be given to this worker."""
-
-    def frame(self) -> FrameType | None:
-        """Where the task stands."""
+from .tasks import DriverTurn, SchedulerView, SimTask, Worker
 
 
 class Workers:
@@ -151,7 +125,7 @@ def one_cpu() -> Iterator[None]:
             os.sched_setaffinity(0, before)
 
 
-def quickest_workers(scheduler: Scheduler) -> Workers:
+def quickest_workers(scheduler: SchedulerView) -> Workers:
     """Greenlets if there are any, and no debugger or measure of coverage follows threads."""
     try:
         import greenlet
@@ -165,7 +139,7 @@ def quickest_workers(scheduler: Scheduler) -> Workers:
 class Greenlets(Workers):
     """Gives each task of ``scheduler`` a greenlet."""
 
-    def __init__(self, scheduler: Scheduler, greenlet: Any) -> None:
+    def __init__(self, scheduler: SchedulerView, greenlet: Any) -> None:
         self._scheduler = scheduler
         self._greenlet = greenlet
         self._kind = _GreenWorker if scheduler.lines is None else _TracedWorker
@@ -195,7 +169,7 @@ class _Carrier:
         home: the greenlet that waits while it is the driver's turn.
     """
 
-    def __init__(self, scheduler: Scheduler, greenlet: Any) -> None:
+    def __init__(self, scheduler: SchedulerView, greenlet: Any) -> None:
         self.greenlet = greenlet
         self.idle: list[_GreenWorker] = []
         self.home: Any = None

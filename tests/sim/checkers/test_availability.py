@@ -22,7 +22,7 @@ def cluster():
 def said_of(cluster):
     """What is said of the cluster as it is, if that lasts for ten seconds."""
     said = []
-    judge = Availability(cluster, lambda promise, what: said.append(f"{promise}: {what}"))
+    judge = Availability(cluster.judge, cluster, lambda promise, what: said.append(f"{promise}: {what}"))
     for _ in range(100):
         judge.tick(0.1, {})
     return said

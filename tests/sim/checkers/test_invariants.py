@@ -34,9 +34,9 @@ from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.checkers.coverage import SITUATIONS, Coverage, never_reached
 from pyraft.testing.checkers.fsm import RestoreWatch
+from pyraft.testing.checkers.futures import Outcome
 from pyraft.testing.checkers.state import DiskLog
 from pyraft.testing.faults.restore import restore
-from pyraft.testing.harness.workload import Outcome
 from pyraft.testing.sim.disk import StoredSnapshot, Transaction
 from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import replaces_a_part

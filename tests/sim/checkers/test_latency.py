@@ -31,6 +31,7 @@ from pyraft.testing.faults.membership import MEMBER_TRAPS, CutWithNonvoters, Dem
 from pyraft.testing.faults.snapshot import SNAPSHOT_TRAPS, ContradictingSnapshot, SnapshotInTheMiddle
 from pyraft.testing.faults.targeted import Plot
 from pyraft.testing.faults.threads import TRAPS
+from pyraft.testing.liveness.drill import Drill
 from pyraft.testing.liveness.final import EndChecks
 from pyraft.testing.liveness.latency import Crowds, Exercises
 from pyraft.testing.liveness.leadership import Survival
@@ -133,7 +134,7 @@ def end_at_work(cluster, *, half_applied):
     draw = cluster.scheduler.random("end at work")
     draw.random = lambda: 0.0 if half_applied else 0.9
     cluster.scheduler.random = lambda name: draw
-    cluster.judge.timekeeper.check_end_at_work()
+    Drill(cluster, cluster.judge.broken).check_end_at_work()
 
 
 @pytest.mark.parametrize("half_applied", [False, True])
@@ -249,7 +250,7 @@ def test_readers_in_a_crowd_who_get_an_old_answer(cluster, monkeypatch):
     monkeypatch.setattr(Reader, "_ask_leader", lambda reader: ask_leader(reader) - 1)
 
     with pytest.raises(Violation, match=r"I13: n\d may read at entry \d+, and \d+ was committed before"):
-        cluster.judge.timekeeper._crowds.check_crowd(leader)
+        Crowds(cluster, cluster.judge.broken).check_crowd(leader)
 
 
 @pytest.mark.parametrize("seed", range(1, 5))  # it draws what is asked
@@ -261,7 +262,7 @@ def test_nobody_is_asked_for_reads_who_lags_behind_for_long(seed):
         cluster.partition([first])
         cluster.apply(encode_command("k", ("get",)))
 
-        cluster.judge.timekeeper._crowds.check_crowd(leader)
+        Crowds(cluster, cluster.judge.broken).check_crowd(leader)
 
         assert first.raft.applied_index < leader.raft.applied_index
 
@@ -279,7 +280,7 @@ def test_a_leader_that_begins_anew_with_every_question(cluster, monkeypatch):
     others = [server for server in cluster.servers.values() if server is not leader]
 
     with pytest.raises(Violation, match=r"latency: n\d was asked whether it leads, again and again"):
-        cluster.judge.timekeeper._crowds._check_steady_questions(leader, others)
+        Crowds(cluster, cluster.judge.broken)._check_steady_questions(leader, others)
 
 
 def test_a_question_that_is_cut_to_the_least_patient_reader(cluster, monkeypatch):
@@ -291,7 +292,7 @@ def test_a_question_that_is_cut_to_the_least_patient_reader(cluster, monkeypatch
     with pytest.raises(
         Violation, match=r"latency: n\d was asked for reads again and again, and the first waits"
     ):
-        cluster.judge.timekeeper._crowds._check_steady_questions(leader, others)
+        Crowds(cluster, cluster.judge.broken)._check_steady_questions(leader, others)
 
 
 def test_a_second_asker_for_a_snapshot_who_is_forgotten(cluster, monkeypatch):
@@ -305,7 +306,7 @@ def test_a_second_asker_for_a_snapshot_who_is_forgotten(cluster, monkeypatch):
     )
 
     with pytest.raises(Violation, match=r"I11: 2 of 3 who asked n\d for a snapshot have no answer"):
-        cluster.judge.timekeeper._crowds.check_snapshots(leader)
+        Crowds(cluster, cluster.judge.broken).check_snapshots(leader)
 
 
 def test_room_for_questions_of_programs_that_is_never_given_back(cluster, monkeypatch):
@@ -314,7 +315,7 @@ def test_room_for_questions_of_programs_that_is_never_given_back(cluster, monkey
     monkeypatch.setattr(Questions, "_forget_asked", lambda questions: None)
 
     with pytest.raises(Violation, match=r"I11: n\d asked n\d question 0 of 32, and got NotDeliveredError"):
-        cluster.judge.timekeeper._crowds.check_programs(leader)
+        Crowds(cluster, cluster.judge.broken).check_programs(leader)
 
 
 def test_a_leader_that_wakes_up_and_forgets_who_has_asked(cluster, monkeypatch):
@@ -335,7 +336,7 @@ def test_a_candidate_that_is_elected_without_a_need(monkeypatch):
         monkeypatch.setattr(NodeContext, "current_leader", lambda node: None)
 
         with pytest.raises(Violation, match=r"office: n\d stood for election, and n\d was well in term"):
-            cluster.judge.timekeeper._exercises.check_needless_candidate(leader)
+            Exercises(cluster, cluster.judge.broken).check_needless_candidate(leader)
 
 
 def test_a_leader_that_needs_also_those_who_are_lost(cluster, monkeypatch):

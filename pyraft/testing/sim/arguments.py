@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from math import inf, isnan
 from typing import Any
 
@@ -10,8 +9,7 @@ from ...config import Config
 from ...errors import ConfigError
 from ...fsm import FSM
 from ...log import Log, LogType
-from ..faults.base import Fault, check_go_together
-from ..sim.policies import Policy
+from .policies import Policy
 
 
 def check_seconds(what: str, seconds: Any, *, most: float = 1e9) -> None:
@@ -83,9 +81,7 @@ def check_command(command: Any) -> None:
         )
 
 
-def check_cluster(
-    servers: Any, seed: Any, fsm: Any, config: Any, faults: Any, policy: Any, preempt_lines: Any
-) -> None:
+def check_cluster(servers: Any, seed: Any, fsm: Any, config: Any, policy: Any, preempt_lines: Any) -> None:
     """Refuse what no ``SimCluster`` can be made of.
 
     Raises:
@@ -102,19 +98,7 @@ def check_cluster(
             f"policy={policy!r} is not a Policy: use an instance of a class in pyraft.testing.sim_policies"
         )
     check_probability("preempt_lines", preempt_lines)
-    _check_faults(faults)
     check_fsm_factory(fsm)
-
-
-def _check_faults(faults: Any) -> None:
-    if faults is not None and (isinstance(faults, str) or not isinstance(faults, Sequence)):
-        raise ConfigError(f"faults={faults!r} is not a list: use for example draw_faults(random.Random(7))")
-    for fault in faults or ():
-        if not isinstance(fault, Fault):
-            raise ConfigError(
-                f"{fault!r} is not a Fault: use instances of the classes in pyraft.testing.faults"
-            )
-    check_go_together([type(fault) for fault in faults or () if fault.only != ()])
 
 
 def check_fsm_factory(fsm: Any) -> None:
