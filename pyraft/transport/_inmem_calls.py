@@ -6,26 +6,60 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ..configuration import Server
 from ..errors import RaftError, TransportError
 from ..messages import (
+    AnyRequest,
+    AnyResponse,
     AppendEntriesRequest,
     AppendEntriesResponse,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
+    Request,
     Response,
     SnapshotChunk,
 )
 from ..runtime.threads import Runtime
 from ._snapshot_stream import CHUNKS_AHEAD, SnapshotReceiver, SnapshotSender
-from .base import AppendPipeline
-
-if TYPE_CHECKING:
-    from .inmem import InmemTransport
+from .base import AppendPipeline, RpcHandler
 
 _log = logging.getLogger(__name__)
+
+
+class _Network(Protocol):
+    """The part of ``InmemNetwork`` that streams use."""
+
+    runtime: Runtime
+
+    def _convey(
+        self,
+        src: str,
+        dst: str,
+        message: AnyRequest | SnapshotChunk | AnyResponse | RaftError,
+        arrive: Callable[[], None],
+        lose: Callable[[], None] | None,
+        not_before: float = ...,
+    ) -> float: ...
+
+
+class _Endpoint(Protocol):
+    """The part of ``InmemTransport`` that streams use."""
+
+    _handler: RpcHandler | None
+
+    @property
+    def _network(self) -> _Network: ...
+    @property
+    def local_address(self) -> str: ...
+    def _exit(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> None: ...
+    def _receive(
+        self,
+        request: Request,
+        respond: Callable[[Response | RaftError], None],
+        is_abandoned: Callable[[], bool],
+    ) -> None: ...
 
 
 class InmemCall:
@@ -62,8 +96,8 @@ class Slot:
 class InmemPipeline(AppendPipeline):
     def __init__(
         self,
-        source: InmemTransport,
-        target: InmemTransport,
+        source: _Endpoint,
+        target: _Endpoint,
         peer: Server,
         on_reply: Callable[[AppendEntriesResponse], None],
         on_error: Callable[[RaftError], None],
@@ -183,8 +217,8 @@ class InmemSnapshot:
 
     def __init__(
         self,
-        source: InmemTransport,
-        target: InmemTransport,
+        source: _Endpoint,
+        target: _Endpoint,
         request: InstallSnapshotRequest,
         sender: SnapshotSender,
     ) -> None:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, BinaryIO
 
 import grpc
@@ -55,7 +56,6 @@ from ._grpc.server import (
     PendingCall,
     check_caller,
     drain,
-    rpc_handlers,
     takes_early_answer,
     why_not_bound,
 )
@@ -136,7 +136,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
         with quiet_core():
             self._server = grpc.server(
                 self._workers,  # type: ignore[arg-type]  # any Executor will do
-                handlers=rpc_handlers(self),
+                handlers=self._rpc_handlers(),
                 options=server_options(max_message_bytes),
                 maximum_concurrent_rpcs=_MAX_WORKERS - 2 * _MAX_INBOUND_STREAMS,
             )
@@ -366,6 +366,23 @@ class GrpcTransport(NetworkTransport["Peer"]):
         return TransportError(f"{what}: {code.name}: {details}")
 
     # ── serving; on grpc's threads ──
+
+    def _rpc_handlers(self) -> list[grpc.GenericRpcHandler]:
+        by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
+        for method in METHODS.values():
+            by_service.setdefault(method.service, {})[method.name] = grpc.unary_unary_rpc_method_handler(
+                partial(self._answer_unary, method),
+                request_deserializer=partial(self._receive_unary, method),
+            )
+        by_service[PIPELINE.service][PIPELINE.name] = grpc.stream_stream_rpc_method_handler(
+            self._answer_stream, request_deserializer=self._receive_streamed
+        )
+        by_service[PIPELINE.service][INSTALL_SNAPSHOT] = grpc.stream_unary_rpc_method_handler(
+            self._answer_snapshot
+        )
+        if self._admin is not None:
+            by_service |= self._admin.services()
+        return [grpc.method_handlers_generic_handler(service, calls) for service, calls in by_service.items()]
 
     def _hand_over(self, method: Method, pending: Pending, data: bytes) -> Pending:
         """Give a request that has just arrived to the handler; a worker sends the answer."""

@@ -327,24 +327,24 @@ class InmemTransport(Transport):
             self._closed = True
             broken, self._open = self._open, set()
         self._network._leave(self)
-        for one in broken:
-            one.fail(f"the transport at {self._address} was closed")
+        for operation in broken:
+            operation.fail(f"the transport at {self._address} was closed")
 
-    def _enter(self, one: InmemCall | InmemPipeline | InmemSnapshot) -> None:
-        if not self._try_enter(one):
-            raise TransportError(one.failure or f"the transport at {self._address} is closed")
+    def _enter(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> None:
+        if not self._try_enter(operation):
+            raise TransportError(operation.failure or f"the transport at {self._address} is closed")
 
-    def _try_enter(self, one: InmemCall | InmemPipeline | InmemSnapshot) -> bool:
+    def _try_enter(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> bool:
         with self._lock:
             if not self._closed:
-                self._open.add(one)
+                self._open.add(operation)
                 return True
-        one.fail(f"the transport at {self._address} is closed")
+        operation.fail(f"the transport at {self._address} is closed")
         return False
 
-    def _exit(self, one: InmemCall | InmemPipeline | InmemSnapshot) -> None:
+    def _exit(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> None:
         with self._lock:
-            self._open.discard(one)
+            self._open.discard(operation)
 
     def _receive(
         self,

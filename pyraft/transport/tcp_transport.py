@@ -15,7 +15,7 @@ import socket
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import Any, BinaryIO
 
 from .._addresses import split_address
 from ..configuration import Server
@@ -36,13 +36,10 @@ from ._tcp.client import FOR_EVER, HungUpError, NotConnectedError, Pool, TcpPipe
 from ._tcp.codec import Call, call_of, encode_request
 from ._tcp.connection import Connection, TlsConnection, listen
 from ._tcp.requests import encode_install_snapshot
-from ._tcp.server import MAX_INBOUND_SNAPSHOTS, Inbound
+from ._tcp.server import MAX_INBOUND_SNAPSHOTS, Body, Inbound
 from .base import AppendPipeline, RpcHandler
 from .network import CLOSE_SECONDS, Admission, NetworkTransport, check_advertised
 from .tls import Certificates, Tls, contexts
-
-if TYPE_CHECKING:
-    from ._tcp.server import Body
 
 _log = logging.getLogger(__name__)
 

@@ -5,25 +5,35 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import grpc
 
 from ...configuration import Server
 from ...errors import RaftError, TransportError
 from ...messages import AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotResponse
-from ...runtime.threads import Task
+from ...runtime.threads import Runtime, Task
 from .._snapshot_stream import DEAD_SECONDS, SnapshotSender
 from ..base import AppendPipeline
 from ..tls import Tls
 from .codec import INSTALL_SNAPSHOT, PIPELINE, Method, decode_install_snapshot_response, encode_snapshot_chunk
 
-if TYPE_CHECKING:
-    from ..grpc_transport import GrpcTransport
-
 _PING = "/grpc.health.v1.Health/Check"
 TAKES_EARLY_ANSWER = ("pyraft-takes-early-answer", "1")
 """Metadata of a sender that hears an answer before its last byte.  Go's does not, until it has sent all."""
+
+
+class _Owner(Protocol):
+    """The part of ``GrpcTransport`` that outbound streams use."""
+
+    _runtime: Runtime
+
+    @property
+    def local_address(self) -> str: ...
+    def bytes_of(
+        self, request: AppendEntriesRequest, encode: Callable[[AppendEntriesRequest], bytes]
+    ) -> bytes: ...
+    def _explain(self, what: str, error: grpc.RpcError) -> RaftError: ...
 
 
 class _Connection:
@@ -113,7 +123,7 @@ class Peer:
 class GrpcPipeline(AppendPipeline):
     def __init__(
         self,
-        transport: GrpcTransport,
+        transport: _Owner,
         connections: Peer,
         peer: Server,
         on_reply: Callable[[AppendEntriesResponse], None],
@@ -189,9 +199,7 @@ class Upload:
 
     task: Task | None = None  # grpc's threads only
 
-    def __init__(
-        self, transport: GrpcTransport, connections: Peer, first: bytes, sender: SnapshotSender
-    ) -> None:
+    def __init__(self, transport: _Owner, connections: Peer, first: bytes, sender: SnapshotSender) -> None:
         self._transport = transport
         self._connections = connections
         self._sender = sender

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 
@@ -16,10 +16,7 @@ from ...messages import Response
 from ...runtime.threads import Inbox, Runtime
 from .._snapshot_stream import CHUNKS_AHEAD, SnapshotReceiver
 from .client import TAKES_EARLY_ANSWER
-from .codec import INSTALL_SNAPSHOT, METHODS, PIPELINE, decode_snapshot_chunk
-
-if TYPE_CHECKING:
-    from ..grpc_transport import GrpcTransport
+from .codec import decode_snapshot_chunk
 
 _MAX_UNANSWERED = 64
 _MAX_UNANSWERED_BYTES = 16 * 1024 * 1024
@@ -205,24 +202,6 @@ def check_caller(caller_filter: CallerFilter | None, context: grpc.ServicerConte
 
 def takes_early_answer(context: grpc.ServicerContext) -> bool:
     return any(tuple(one) == TAKES_EARLY_ANSWER for one in context.invocation_metadata())
-
-
-def rpc_handlers(transport: GrpcTransport) -> list[grpc.GenericRpcHandler]:
-    by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
-    for method in METHODS.values():
-        by_service.setdefault(method.service, {})[method.name] = grpc.unary_unary_rpc_method_handler(
-            partial(transport._answer_unary, method),
-            request_deserializer=partial(transport._receive_unary, method),
-        )
-    by_service[PIPELINE.service][PIPELINE.name] = grpc.stream_stream_rpc_method_handler(
-        transport._answer_stream, request_deserializer=transport._receive_streamed
-    )
-    by_service[PIPELINE.service][INSTALL_SNAPSHOT] = grpc.stream_unary_rpc_method_handler(
-        transport._answer_snapshot
-    )
-    if transport._admin is not None:
-        by_service |= transport._admin.services()
-    return [grpc.method_handlers_generic_handler(service, calls) for service, calls in by_service.items()]
 
 
 def why_not_bound(host: str, port: int) -> str | None:

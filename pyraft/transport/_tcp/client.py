@@ -13,7 +13,7 @@ from concurrent.futures import CancelledError, Future, InvalidStateError
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from ..._addresses import split_address
 from ...configuration import Server
@@ -26,9 +26,6 @@ from .codec import APPEND_ENTRIES, INSTALL_SNAPSHOT, Call, encode_request, read_
 from .connection import Connection
 from .reader import MessageReader
 
-if TYPE_CHECKING:
-    from ..tcp_transport import TcpTransport
-
 _log = logging.getLogger(__name__)
 
 
@@ -36,6 +33,21 @@ FOR_EVER = 1e6
 _HUNG_UP_OFTEN = 2
 _STRANGER_SECONDS = 10.0
 """So long a server that hung up on calls of pyraft's own, that often in a row, is not asked again."""
+
+
+class _Owner(Protocol):
+    """The part of ``TcpTransport`` that outbound connections use."""
+
+    _runtime: Runtime
+    _timeout: float
+    _max_pool: int
+
+    def bytes_of(
+        self, request: AppendEntriesRequest, encode: Callable[[AppendEntriesRequest], bytes]
+    ) -> bytes: ...
+    def _connection(self, *, peer_host: str, timeout: float) -> Connection: ...
+    def _submit(self, job: Callable[[], None]) -> None: ...
+    def _why_closed(self, otherwise: str = ...) -> str: ...
 
 
 class HungUpError(Exception):
@@ -82,7 +94,7 @@ class _Client:
 class Pool:
     """The connections to one address: those in use, and those that wait for the next call."""
 
-    def __init__(self, transport: TcpTransport, address: str) -> None:
+    def __init__(self, transport: _Owner, address: str) -> None:
         self._transport = transport
         self._runtime = transport._runtime
         self._address = address
@@ -194,7 +206,7 @@ class Pool:
 class TcpPipeline(AppendPipeline):
     def __init__(
         self,
-        transport: TcpTransport,
+        transport: _Owner,
         pool: Pool,
         peer: Server,
         on_reply: Callable[[AppendEntriesResponse], None],
@@ -289,7 +301,7 @@ class Upload:
     """A snapshot on its way to a peer: one thread writes it, another waits for the answer."""
 
     def __init__(
-        self, transport: TcpTransport, pool: Pool, first: bytes, sender: SnapshotSender, timeout: float
+        self, transport: _Owner, pool: Pool, first: bytes, sender: SnapshotSender, timeout: float
     ) -> None:
         self._transport = transport
         self._pool = pool

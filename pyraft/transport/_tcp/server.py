@@ -6,21 +6,19 @@ import logging
 import socket
 from collections import deque
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ...errors import RaftError, TransportError
-from ...messages import AnyResponse, InstallSnapshotResponse
-from ...runtime.threads import Signal
+from ...messages import AnyResponse, InstallSnapshotRequest, InstallSnapshotResponse
+from ...runtime.threads import Runtime, Signal
 from .._snapshot_stream import PATIENCE_SECONDS
-from ..base import IncomingRpc
+from ..base import IncomingRpc, SnapshotSource
+from ..network import Admission
 from .codec import INSTALL_SNAPSHOT, Call, encode_answer, read_request
 from .connection import Connection
 from .reader import MalformedError, MessageReader
 from .requests import decode_install_snapshot, size_of_snapshot, takes_early_answer
 from .values import Fields
-
-if TYPE_CHECKING:
-    from ..tcp_transport import TcpTransport
 
 _log = logging.getLogger(__name__)
 
@@ -32,6 +30,21 @@ _MAX_UNANSWERED_BYTES = 16 * 1024 * 1024
 _DRAIN_BYTES = 256 * 1024
 _LAST_WORDS_SECONDS = 5.0
 """How long a sender that was answered early may take to hang up."""
+
+
+class _Owner(Protocol):
+    """The part of ``TcpTransport`` that inbound connections use."""
+
+    _runtime: Runtime
+    _timeout: float
+    _inbound: Admission[Inbound]
+    _snapshots: Admission[Body]
+
+    def _connection(self, sock: socket.socket) -> Connection: ...
+    def _deliver(self, name: str, rpc: IncomingRpc) -> None: ...
+    def _deliver_snapshot(
+        self, name: str, request: InstallSnapshotRequest, source: SnapshotSource
+    ) -> InstallSnapshotResponse | RaftError: ...
 
 
 class _Pending:
@@ -54,7 +67,7 @@ class _Pending:
 class Inbound:
     """A connection from another server."""
 
-    def __init__(self, transport: TcpTransport, sock: socket.socket, name: str) -> None:
+    def __init__(self, transport: _Owner, sock: socket.socket, name: str) -> None:
         self.name = name
         self.connection = transport._connection(sock)
         self._transport = transport

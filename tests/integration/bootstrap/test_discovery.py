@@ -394,13 +394,14 @@ def test_peers_that_do_not_know_the_question_and_held_elections_make_it_a_newbor
 
 def test_over_grpc_a_server_without_our_service_counts_as_heard(tmp_path, caplog, monkeypatch):
     """It has the calls that Go servers have."""
-    from pyraft.transport import GrpcTransport
-    from pyraft.transport._grpc import server as grpc_server
+    from pyraft.transport import GrpcTransport, grpc_transport
 
     with leaves_no_thread(), Cluster(["n1"], settings=config(0.3), over_grpc=True) as cluster:
-        known = {kind: method for kind, method in grpc_server.METHODS.items() if kind is not StandingRequest}
+        known = {
+            kind: method for kind, method in grpc_transport.METHODS.items() if kind is not StandingRequest
+        }
         with monkeypatch.context() as older:
-            older.setattr(grpc_server, "METHODS", known)
+            older.setattr(grpc_transport, "METHODS", known)
             two = GrpcTransport("127.0.0.1:0")
         cluster.members["n2"] = Member("n2", two.local_address)
         cluster._transports["n2"] = two
