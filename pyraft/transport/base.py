@@ -123,6 +123,10 @@ def of_network(transport: Transport, error: OSError) -> TransportError:
     return TransportError(f"{type(transport).__name__} could not do it: {error!r}")
 
 
+class PossibleProtocolMismatchError(Exception):
+    """Marks a failure that is typical of a peer with a different transport or TLS setting."""
+
+
 class WrongServerError(TransportError):
     """Another server answers at the address of a peer."""
 

@@ -21,7 +21,7 @@ from ...errors import ConfigError, RaftError, TransportError
 from ...messages import AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotResponse
 from ...runtime.threads import Runtime
 from .._snapshot_stream import CHUNKS_AHEAD, DEAD_SECONDS, SnapshotSender
-from ..base import AppendPipeline
+from ..base import AppendPipeline, PossibleProtocolMismatchError
 from .codec import APPEND_ENTRIES, INSTALL_SNAPSHOT, Call, encode_request, read_answer
 from .connection import Connection
 from .reader import MessageReader
@@ -50,7 +50,7 @@ class _Owner(Protocol):
     def _why_closed(self, otherwise: str = ...) -> str: ...
 
 
-class HungUpError(Exception):
+class HungUpError(PossibleProtocolMismatchError):
     """The peer closed the connection where an answer should have come."""
 
 

@@ -26,6 +26,7 @@ from typing import Any
 
 from ...errors import TransportError
 from ...runtime.threads import Runtime
+from ..base import PossibleProtocolMismatchError
 
 RECEIVE_BYTES = 64 * 1024
 _LONGEST_TIMEOUT = 10_000_000.0
@@ -42,6 +43,10 @@ _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPALIVE", 10), ("TCP_KEEPINTVL", 5),
 """Seconds of silence, seconds between probes, and probes without answer after which a peer is gone."""
 
 _LAST_WORDS_SECONDS = 0.2
+
+
+class _HandshakeAbortedError(ConnectionAbortedError, PossibleProtocolMismatchError):
+    """The peer closed the connection during the TLS handshake."""
 
 
 class Connection:
@@ -400,7 +405,7 @@ class TlsConnection(Connection):
                 raise TimeoutError("no TLS handshake in time")
             data = super().receive(left)
             if not data:
-                raise ConnectionAbortedError("it hung up in the TLS handshake")
+                raise _HandshakeAbortedError("it hung up in the TLS handshake")
             self._incoming.write(data)
 
     @property

@@ -9,6 +9,7 @@ import msgpack
 
 from ...errors import TransportError
 from ...log import Log
+from ..base import PossibleProtocolMismatchError
 from .entries import unpack_commands
 from .values import APPEND_FIELDS, LOG_FIELDS, decode_time_bytes, pack
 
@@ -32,7 +33,7 @@ _LEAST_CONTAINER_BYTES = 16
 _FIRST_BUFFER_BYTES = 16 * 1024
 
 
-class MalformedError(TransportError):
+class MalformedError(TransportError, PossibleProtocolMismatchError):
     """Bytes that are no message; nothing that comes after them on the connection can be understood."""
 
 
