@@ -17,10 +17,11 @@ from ..store.extensions import LONGEST_TTL
 from .context import ClientRuntime, Core, checked_ttl
 from .http.transport import HttpWire, Wire
 from .reads import checked_max_age
+from .recipes.grants import Loans
 from .recipes.lock import Lock
 from .recipes.mapping import Codec, Json, ReplicatedDict
 from .recipes.queue import Queue
-from .recipes.watch import Watch, checked_cursor
+from .recipes.watch import Feed, Watch, checked_cursor
 
 if TYPE_CHECKING:
     import ssl
@@ -81,6 +82,7 @@ class Client:
 
     def _open(self, core: Core) -> None:
         self._core = core
+        self._loans = Loans(core)
         self._finalizer = finalize(self, core.forget)
         self._finalizer.atexit = False
 
@@ -140,7 +142,12 @@ class Client:
         """
         if prefix != "":
             commands.check_key("prefix", prefix)
-        return Watch(self, self._core.feed(prefix, checked_cursor(after)))
+        core, cursor = self._core, checked_cursor(after)
+        core.check()
+        new_future = partial(core.promise, "a watch")
+        feed = Feed(core.runtime, core.new_wire(), core.servers, prefix, cursor, new_future)
+        core.end_with_us(feed)
+        return Watch(self, feed)
 
     # ── writing ──
 
@@ -249,12 +256,12 @@ class Client:
             timeout: seconds to wait for it; None = as long as it takes.
         """
         self._core.check()
-        return Lock(self, self._core.loans, name, slots, note, timeout)
+        return Lock(self, self._loans, name, slots, note, timeout)
 
     def queue(self, name: str) -> Queue:
         """A queue of the whole cluster.  It is there once something is put in."""
         self._core.check()
-        return Queue(self, self._core.loans, name)
+        return Queue(self, self._loans, name)
 
     # ── state machines of one's own ──
 

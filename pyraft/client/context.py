@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
 from ..errors import ConfigError, NotAppliedError, RaftError, TransportError
@@ -16,13 +16,10 @@ from .http.endpoints import Meeting, Servers
 from .http.transport import Place, Question, Wire
 from .outbox import Command, Done
 from .reads import Reader, Reading
-from .recipes.grants import Acquiring, Loans
-from .recipes.watch import Feed, Listener
 from .session import Conversation
 
 if TYPE_CHECKING:
     from ..runtime import Runtime
-    from ..store.changes import Changes
 
 _LEAST_TTL = 0.1
 _LONGEST_TTL = 86_400.0
@@ -34,6 +31,13 @@ class ClientRuntime(ThreadRuntime):
 
     def caller_signal(self, is_command: bool = False) -> Signal:
         return self.signal()
+
+
+class Closeable(Protocol):
+    """An event stream that is closed together with the client."""
+
+    def close(self) -> None:
+        """Stop the stream without blocking."""
 
 
 class Core:
@@ -81,12 +85,11 @@ class Core:
         self.changer = Worker(runtime, "pyraft-client-update")
         self._new_wire = new_wire
         self._guard = ForkGuard()
-        self._teller = Worker(runtime, "pyraft-client-callbacks", may_wait=True)
+        self.callbacks = Worker(runtime, "pyraft-client-callbacks", may_wait=True)
         self._lock = runtime.lock()
         self._readers: dict[bool, Reader] = {}
-        self._listeners: WeakSet[Listener] = WeakSet()
+        self._listeners: WeakSet[Closeable] = WeakSet()
         self._chains: WeakSet[Promise[Any]] = WeakSet()
-        self._loans: Loans | None = None
         self.is_closed = False
 
     def check(self) -> None:
@@ -104,19 +107,7 @@ class Core:
 
     def promise(self, what: str) -> Promise[Any]:
         """A future for the program; ``what`` is for people."""
-        return Promise(self.runtime, self._teller, what)
-
-    def acquiring(self, what: str) -> Acquiring[Any]:
-        """A future for something that is lent."""
-        return Acquiring(self.runtime, self._teller, what)
-
-    @property
-    def loans(self) -> Loans:
-        """What is lent to the client."""
-        with self._lock:
-            if self._loans is None:
-                self._loans = Loans(self)
-            return self._loans
+        return Promise(self.runtime, self.callbacks, what)
 
     def deadline(self, timeout: float | None = None) -> float:
         """When a call ends that begins now."""
@@ -153,15 +144,7 @@ class Core:
                 self._readers[is_local] = reader
         reader.ask(Reading(read, max_age, self.deadline() if deadline is None else deadline, done))
 
-    def feed(self, prefix: str, after: str | None) -> Feed:
-        """What a watch listens to."""
-        self.check()
-        new_promise: Callable[[], Promise[Changes | None]] = partial(self.promise, "a watch")
-        feed = Feed(self.runtime, self._new_wire(), self.servers, prefix, after, new_promise)
-        self.end_with_us(feed)
-        return feed
-
-    def end_with_us(self, listener: Listener) -> None:
+    def end_with_us(self, listener: Closeable) -> None:
         """Stop it when the client is closed, or at once if it is."""
         self.alarms.start()  # for the end, should the client be forgotten
         with self._lock:
@@ -214,7 +197,7 @@ class Core:
             reader.join(patience)
         self.changer.stop()
         self._scout.stop()
-        self._teller.stop()
+        self.callbacks.stop()
         self.alarms.stop()
 
     def forget(self) -> None:

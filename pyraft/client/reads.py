@@ -10,8 +10,8 @@ from ..errors import ConfigError, NotAppliedError, ReadTimeoutError, TransportEr
 from ..runtime import NotifyChannel
 from ..store.codec import pack
 from .http import retry
-from .http.endpoints import Patience, Servers
-from .http.retry import RetryPolicy, error_of, not_yet
+from .http.endpoints import Servers
+from .http.retry import Patience, RetryPolicy, error_of, not_yet
 from .http.transport import Place, Question, Reply, Wire
 from .outbox import Done
 

@@ -20,8 +20,8 @@ from ..errors import (
 from ..runtime import NotifyChannel
 from ..store.codec import pack
 from .http import retry
-from .http.endpoints import Patience, Servers
-from .http.retry import RetryPolicy, error_of, is_for_another, not_yet
+from .http.endpoints import Servers
+from .http.retry import Patience, RetryPolicy, error_of, is_for_another, not_yet
 from .http.transport import Question, Reply, TooLateError, Wire
 from .outbox import Command, Outbox
 from .tracing import ClientTracing, find_tracer

@@ -21,14 +21,19 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...store.codec import read_answer, unpack
-from .endpoints import Pace
 from .transport import Place, Reply
 
 if TYPE_CHECKING:
+    import random
+
     from ...runtime import Runtime
     from .endpoints import Servers
 
 
+_LONGEST_PAUSE = 1.0
+_FIRST_PAUSE = 0.01
+_SLOW_SECONDS = 0.4
+"""Less than anybody waits for a server."""
 _NOT_DONE = (408, 429, 503)
 _WILL_NOT = (501, 507)
 """All others from 500 on leave open what was done: servers say 500 and 504, and proxies have many of their own."""
@@ -61,6 +66,53 @@ def fields_of(place: Place, reply: Reply, count: int) -> list[Any]:
     if not isinstance(fields, list) or len(fields) < count or fields[0] != 1:
         raise OutcomeUnknownError(f"{place} answered something that is not of pyraft's")
     return fields
+
+
+class Pace:
+    """Pauses that grow while nothing works: 0, 10, 20, 40 ms up to a second, at random by half."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self.failures = 0
+        self._rng = rng
+
+    def reset(self) -> None:
+        """It works."""
+        self.failures = 0
+
+    def pause(self) -> float:
+        """It has failed once more: wait so many seconds."""
+        self.failures += 1
+        if self.failures == 1:
+            return 0.0
+        longest = min(_FIRST_PAUSE * 2 ** min(self.failures - 2, 10), _LONGEST_PAUSE)
+        return longest * self._rng.uniform(0.5, 1.0)
+
+
+class Patience:
+    """How long one server may take: twice as long after each that used up its time, for the way may be slow.
+
+    One that refuses at once says nothing about the way.
+    """
+
+    def __init__(self, least: float, longest: float, runtime: Runtime) -> None:
+        self._least = least
+        self._longest = longest
+        self._now = runtime.now
+        self._asked_at = 0.0
+        self._misses = 0
+
+    def begin(self, most: float = inf) -> float:
+        """A server is asked now: for so many seconds, and not for more than ``most`` without need."""
+        self._asked_at = self._now()
+        return min(self._least * 2 ** min(self._misses, 10), self._longest, max(most, self._least))
+
+    def reset(self) -> None:
+        """It answered."""
+        self._misses = 0
+
+    def miss(self) -> None:
+        """It did not."""
+        self._misses += self._now() - self._asked_at >= _SLOW_SECONDS
 
 
 class RetryPolicy:

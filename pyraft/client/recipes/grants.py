@@ -116,6 +116,10 @@ class Loans:
         """Seconds until we are not sure any more."""
         return self._conversation.alive_until - self.core.runtime.through_sleep()
 
+    def new_future(self, what: str) -> Acquiring[Any]:
+        """Return a future for a grant, described as ``what`` in error messages."""
+        return Acquiring(self.core.runtime, self.core.callbacks, what)
+
     def ask(self, asker: Asker, command: bytes, timeout: float | None) -> None:
         """Stand in line with ``command`` for ``timeout`` seconds."""
         until = inf if timeout is None else self.core.deadline(timeout)
@@ -422,9 +426,14 @@ class Hold:
         return True
 
     @property
-    def left(self) -> float:
+    def remaining(self) -> float:
         """For so many seconds it is certainly ours, even if no server is heard any more."""
         return 0.0 if self.is_gone else max(self._loans.left, 0.0)
+
+    @property
+    def left(self) -> float:
+        """Alias of ``remaining``."""
+        return self.remaining
 
     def release(self) -> RaftFuture[None]:
         """Give it back; done once others can have it."""
@@ -433,7 +442,7 @@ class Hold:
     def leave(self) -> RaftFuture[bool]:
         """As ``release``, behind the body of a ``with``; True if it was lost in there, and we had not heard of it."""
         core, now = self._loans.core, self._loans.core.runtime.through_sleep
-        until = now() + self.left  # our silence since the body ended can cost it only then
+        until = now() + self.remaining  # our silence since the body ended can cost it only then
 
         def was_lost(was_ours: bool | None) -> bool:
             return not was_ours and now() < until and not core.is_closed

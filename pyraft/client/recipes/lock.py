@@ -76,7 +76,7 @@ class Lock:
         return promise
 
     def _ask(self, timeout: float | None) -> Acquiring[Hold]:
-        promise = self._loans.core.acquiring(f"the lock {self._name!r:.200}")
+        promise = self._loans.new_future(f"the lock {self._name!r:.200}")
 
         def too_late(error: BaseException | None) -> None:
             why = f"others had it all the {timeout:g} s" if error is None else str(error)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import ItemsView, Iterator, Mapping, MutableMapping, ValuesView
+from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -19,7 +19,7 @@ from ...store.changes import Changes, Entry
 from .watch import Listener
 
 if TYPE_CHECKING:
-    from ..client import Client
+    from ...futures import RaftFuture
     from ..context import Core
 
 
@@ -51,6 +51,24 @@ class Json:
         return json.loads(data)
 
 
+class KeyValueClient(Protocol):
+    """The methods of ``Client`` that a ``ReplicatedDict`` calls."""
+
+    def get(self, key: str) -> RaftFuture[Entry | None]:
+        """Read a key."""
+
+    def list(self, prefix: str, *, limit: int) -> RaftFuture[list[Entry]]:
+        """Read the first keys that start with ``prefix``."""
+
+    def put(self, key: str, value: bytes, *, expect: int | None) -> RaftFuture[int]:
+        """Set a key."""
+
+    def write(
+        self, puts: Mapping[str, bytes], deletes: Iterable[str] = (), expect: Mapping[str, int] | None = None
+    ) -> RaftFuture[int]:
+        """Set and delete several keys atomically."""
+
+
 class ReplicatedDict(MutableMapping[str, Any]):
     """A dict that every program of the cluster has.
 
@@ -58,7 +76,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
     blocks until it is committed.  What is read is a new object each time: to change it, set it again.
     """
 
-    def __init__(self, client: Client, core: Core, prefix: str, codec: Codec) -> None:
+    def __init__(self, client: KeyValueClient, core: Core, prefix: str, codec: Codec) -> None:
         """``Client.mapping`` makes them."""
         if not all(callable(getattr(codec, name, None)) for name in ("encode", "decode")):
             raise ConfigError(f"codec={codec!r:.80} has no methods encode and decode: see pyraft.client.Json")

@@ -39,9 +39,13 @@ class Job(Hold):
 
         return self._end(commands.done(self._shelf, self._ticket), check)
 
-    def give_back(self) -> RaftFuture[None]:
+    def requeue(self) -> RaftFuture[None]:
         """Let another one do it; it keeps its place."""
         return self.release()
+
+    def give_back(self) -> RaftFuture[None]:
+        """Alias of ``requeue``."""
+        return self.requeue()
 
     def __enter__(self) -> Job:
         return self
@@ -53,7 +57,7 @@ class Job(Hold):
         traceback: TracebackType | None,
     ) -> None:
         if not self._was_given_back:
-            (self.done() if error is None else self.give_back()).result()
+            (self.done() if error is None else self.requeue()).result()
 
     async def __aenter__(self) -> Job:
         return self
@@ -65,7 +69,7 @@ class Job(Hold):
         traceback: TracebackType | None,
     ) -> None:
         if not self._was_given_back:
-            await (self.done() if error is None else self.give_back())
+            await (self.done() if error is None else self.requeue())
 
 
 class Queue:
@@ -93,7 +97,7 @@ class Queue:
     def take(self, timeout: float | None = None) -> RaftFuture[Any]:
         """The first item that nobody has; None if there was none in ``timeout`` seconds."""
         timeout = checked_wait(timeout)
-        promise = self._loans.core.acquiring(f"an item of {self._name!r:.200}")
+        promise = self._loans.new_future(f"an item of {self._name!r:.200}")
         promise.asker = Asker(self._loans, self._name, self._make, promise, partial(promise.finish, None))
         self._loans.ask(promise.asker, self._command, timeout)
         return promise

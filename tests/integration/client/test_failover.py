@@ -11,7 +11,8 @@ import pytest
 from pyraft import Client, Store
 from pyraft.client.context import ClientRuntime
 from pyraft.client.http import events
-from pyraft.client.http.endpoints import Pace, Servers
+from pyraft.client.http.endpoints import Servers
+from pyraft.client.http.retry import Pace
 from pyraft.client.http.transport import Place
 from pyraft.store.codec import pack
 from tests.integration.client.test_failures import Mock, commands_sent, opened

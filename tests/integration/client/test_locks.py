@@ -332,6 +332,19 @@ def test_a_job_that_failed_goes_back_to_its_place(servers, clients):
     assert jobs.take(timeout=0).result() is None
 
 
+@pytest.mark.parametrize(("requeue", "remaining"), [("requeue", "remaining"), ("give_back", "left")])
+def test_requeued_item_keeps_its_position_under_both_names(clients, requeue, remaining):
+    jobs = clients[0].queue(requeue)
+    jobs.put(b"first")
+    jobs.put(b"second").result()
+    job = jobs.take().result()
+    assert getattr(job, remaining) > 0
+    getattr(job, requeue)().result()
+    assert getattr(job, remaining) == 0
+    with jobs.take().result() as again:
+        assert (again.item, again.attempt) == (b"first", 2)
+
+
 def test_items_as_large_as_a_command_may_be_are_handed_out(servers, clients):
     jobs, item = clients[0].queue("large"), bytes(2_500_000)
     jobs.put(item).result()

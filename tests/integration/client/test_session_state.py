@@ -78,7 +78,7 @@ def test_what_was_lent_to_a_session_is_lost_with_it_also_while_we_hear_of_it():
     """The news come on a thread of their own, and a process may stand still between any two lines."""
     mock = Mock(lambda method, path, body: lends(9, 0) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
-        loans, conversation = client._core.loans, client._core.conversation
+        loans, conversation = client._loans, client._core.conversation
         waiting = client.lock("x").acquire()
         eventually(lambda: loans._line, "it stands in line")
 
@@ -139,7 +139,7 @@ def test_a_lock_that_comes_while_its_caller_gives_up_is_given_back():
     """As a coroutine that is cancelled between two lines of the thread that brings it."""
     mock = Mock(lambda method, path, body: lends(9, 9) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=10 * PATIENCE, follow=False) as client:
-        loans, is_coming, has_given_up = client._core.loans, threading.Event(), threading.Event()
+        loans, is_coming, has_given_up = client._loans, threading.Event(), threading.Event()
         set_alarm = loans._set_alarm
 
         def wait_and_set_alarm():
@@ -364,7 +364,7 @@ def test_a_client_goes_on_where_there_is_no_thread_to_be_had_for_its_questions(c
     mock = Mock(lambda method, path, body: lends(9, 0) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
         client.lock("x").acquire()
-        eventually(lambda: client._core.loans._line, "it stands in line")
+        eventually(lambda: client._loans._line, "it stands in line")
         client._core.read = refuse
         client.put("x", b"1").result(PATIENCE)
         client.put("x", b"2").result(PATIENCE)
@@ -387,7 +387,7 @@ def test_a_client_goes_on_where_there_is_no_thread_to_be_had_for_callbacks(caplo
         raise RuntimeError("can't start new thread")
 
     with Client.over(NoKeys, ClientRuntime(), timeout=0.5) as client:
-        start, client._core._teller._start = client._core._teller._start, refuse
+        start, client._core.callbacks._start = client._core.callbacks._start, refuse
         called = []
         for call in (lambda: client.get("x"), lambda: client.put("x", b"")):
             futures = [call() for _ in range(2)]
@@ -395,8 +395,8 @@ def test_a_client_goes_on_where_there_is_no_thread_to_be_had_for_callbacks(caplo
                 future.add_done_callback(called.append)
             for future in (*futures, call()):
                 future.exception(PATIENCE)
-        client._core._teller._start = start
-        client._core._teller.put(dict)
+        client._core.callbacks._start = start
+        client._core.callbacks.put(dict)
         eventually(lambda: len(called) == 4, "they are called after all")
     assert "can't start new thread" in caplog.text
 
@@ -407,7 +407,7 @@ def test_nobody_believes_in_a_lock_while_another_thread_is_about_to_say_that_it_
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
         hold = client.lock("x").acquire().result(PATIENCE)
         hold.check()
-        assert client._core.loans.forget(hold._ticket), "the other thread has begun"
+        assert client._loans.forget(hold._ticket), "the other thread has begun"
         with pytest.raises(LockLostError):
             hold.check()
         assert hold.is_lost
