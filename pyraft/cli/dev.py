@@ -23,7 +23,7 @@ from ..errors import ConfigError, StorageError
 from .exit_codes import DAMAGED, DONE, NO, USAGE, End
 from .offline import look, open_stopped
 from .output import printable, say_next
-from .process import find_place, on_hangup
+from .process import STARTUP_LINE, find_place, on_hangup
 
 _START_SECONDS = 30.0
 _STOP_SECONDS = 15.0
@@ -138,7 +138,7 @@ def _introduce(members: list[_Member], home: Path, is_temporary: bool) -> None:
 
 
 def _has_begun(member: _Member) -> bool:
-    return f"{member.id} serves clients at {member.clients}" in _said(member)
+    return STARTUP_LINE.format(id=member.id, clients=member.clients) in _said(member)
 
 
 def _is_ready(member: _Member) -> bool:

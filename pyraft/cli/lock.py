@@ -85,9 +85,9 @@ def _look_after(process: subprocess.Popen[bytes], hold: Hold, ttl: float) -> int
                 if _is_suspended(process):
                     _signal(process, signal.SIGCONT)
                     tell("pyraft: the program goes on, as others wait for the lock", sys.stderr)
-                if hold.left < ttl * _KILL_SHARE:
+                if hold.remaining < ttl * _KILL_SHARE:
                     _signal(process, signal.SIGKILL)
-                elif hold.left < ttl * _WARN_SHARE and not is_warned:
+                elif hold.remaining < ttl * _WARN_SHARE and not is_warned:
                     is_warned = True
                     _signal(process, signal.SIGTERM)
                     tell("pyraft: no server confirms the lock: the program is stopped", sys.stderr)

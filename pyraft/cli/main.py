@@ -138,9 +138,13 @@ def _add_serving(commands: Any) -> None:
         metavar="HOST:PORT",
         help="where other members reach it, if not at --address (default: as in --members)",
     )
-    serve.add_argument(
+    clients = serve.add_argument(
         "--clients", default="127.0.0.1:7100", metavar="HOST:PORT", help="default: %(default)s"
     )
+    # These abbreviations predate --client-ca, which would make them ambiguous. Registering them directly
+    # keeps them out of the help text.
+    for abbreviation in ("--cl", "--cli", "--clie", "--clien", "--client"):
+        serve._option_string_actions[abbreviation] = clients
     serve.add_argument("--members", metavar="ID=HOST:PORT,...", help="all first members, this one too")
     serve.add_argument(
         "--join", metavar="HOST:PORT", help="any member of a running cluster to become a member of"

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 from typing import Any
 from urllib.parse import quote
 
 from .cluster import Cluster, checked_text
 from .exit_codes import DONE, NO, NOT_APPLIED, UNKNOWN, USAGE, End
-from .output import printable, say, say_json, say_table
+from .output import printable, say, say_json, say_table, tell
 
 _CATCH_UP_SECONDS = 30.0
 """A leader gives up a server that it cannot reach after ten election timeouts, and says why."""
@@ -28,6 +29,9 @@ def status(options: Namespace) -> int:
         say_json(found)
     else:
         _say_status(found)
+    for member in found["members"]:
+        for warning in member.get("warnings", ()):
+            tell(printable(f"pyraft: warning from {member['id']}: {warning}"), sys.stderr)
     return DONE if found["healthy"] else NO
 
 

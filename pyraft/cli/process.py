@@ -12,7 +12,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
 
-_MEMORY = "/dev/shm"  # noqa: S108  (names in it are made by tempfile)
+STARTUP_LINE = "{id} serves clients at {clients}"
+"""The start of the line that ``pyraft serve`` prints once it listens. ``pyraft dev`` and scripts wait for it."""
+
+_MEMORY = "/dev/shm"  # noqa: S108  (tempfile chooses the file names)
 
 
 def on_hangup(end: Callable[[int, FrameType | None], None]) -> None:

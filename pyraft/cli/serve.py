@@ -23,7 +23,7 @@ from ..errors import ConfigError, CorruptStoreError, RaftError, StorageError
 from ..logstore._lmdb.directory import IDENTITY
 from .exit_codes import DAMAGED, DONE, NO, USAGE, End
 from .output import printable, say, unwrapped
-from .process import find_place, on_hangup
+from .process import STARTUP_LINE, find_place, on_hangup
 
 if TYPE_CHECKING:
     from ..configuration import Configuration
@@ -94,7 +94,7 @@ def serve(options: Namespace) -> int:
     try:
         with _open(options) as server:
             status = server.raft.status()
-            say(f"{status.id} serves clients at {server.clients}, members at {status.address}")
+            say(STARTUP_LINE.format(id=status.id, clients=server.clients) + f", members at {status.address}")
             _warn_alone(options, status.configuration)
             while not signals and not stopping.wait(_LOOK_SECONDS) and server.raft.state.name != "SHUTDOWN":
                 pass

@@ -38,6 +38,13 @@ def test_the_leader_reads_by_its_lease_if_that_is_asked_for(arguments, is_on, tm
     assert server.raft._config.lease_reads is is_on
 
 
+@pytest.mark.parametrize("option", ["--cl", "--cli", "--clie", "--clien", "--client", "--clients"])
+def test_abbreviations_of_clients_are_not_ambiguous_with_client_ca(option):
+    for words in ([option, "127.0.0.1:1"], [f"{option}=127.0.0.1:1"]):
+        options = make_parser().parse_args(["serve", "data", "--id", "n1", *words, "--client-ca", "ca.pem"])
+        assert (options.clients, options.client_ca) == ("127.0.0.1:1", "ca.pem")
+
+
 def test_settings_of_the_library_may_be_typed(tmp_path):
     typed = ["heartbeat_timeout=3", "election_timeout = 4.5", "snapshot_threshold=100", "lease_reads=True"]
     arguments = ["serve", str(tmp_path), "--id", "n1", "--address", "127.0.0.1:0", "--clients", "127.0.0.1:0"]
@@ -171,7 +178,7 @@ def test_a_volume_that_is_mounted_on_another_level_is_no_new_server(tmp_path, fi
 
 _HANG_UP = """
 import os, signal, sys
-from pyraft.cli.hangup import on_hangup
+from pyraft.cli.process import on_hangup
 # These tests may have been started with nohup themselves.
 signal.signal(signal.SIGHUP, signal.SIG_IGN if sys.argv[1] == "nohup" else signal.SIG_DFL)
 on_hangup(lambda number, frame: print("ends", flush=True))

@@ -150,6 +150,20 @@ def test_a_key_is_written_under_its_own_name_whatever_private_key_is_shown(tmp_p
         assert main(["delete", *tls, "colour"]) == 0
 
 
+@pytest.mark.parametrize("output", [[], ["--json"]], ids=["table", "json"])
+def test_status_prints_member_warnings_on_stderr(tmp_path, capsys, output):
+    with running(tmp_path / "single-ca", 1, tls=make_tls(tmp_path, "cluster")) as (server,):
+        ca, certificate, key = (str(tmp_path / name) for name in ("ca.pem", "cert.pem", "key.pem"))
+        tls = ["--servers", server.clients, "--ca", ca, "--certificate", certificate, "--key", key]
+        assert main(["put", "color", "red", *tls]) == 0
+        (warning,) = server._app.gateway.describe()["warnings"]
+        capsys.readouterr()
+        assert main(["status", *tls, *output]) == 0
+        printed = capsys.readouterr()
+    assert printed.err == f"pyraft: warning from n1: {warning}\n"
+    assert "warning from" not in printed.out
+
+
 def test_no_option_takes_the_place_of_an_argument():
     def look(parser):
         places = [action.dest for action in parser._actions if action.dest != argparse.SUPPRESS]
