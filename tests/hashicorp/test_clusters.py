@@ -161,8 +161,8 @@ N4 = Server("s4", "s4", Suffrage.NONVOTER)
         ((S1, S2, S3), {"s2": 2, "s3": 1}, "s2"),
         ((S1, S2, N4), {"s4": 2}, "s2"),
         ((S2, S1), {}, "s2"),
-        ((S1,), {}, "there is no other voter"),
-        ((S1, N4), {"s4": 2}, "there is no other voter"),
+        ((S1,), {}, "s1 is the only voter"),
+        ((S1, N4), {"s4": 2}, "s1 is the only voter"),
     ],
 )
 def test_rows_53_and_64_the_most_up_to_date_voter_is_picked_and_never_another(servers, matches, target):
@@ -207,7 +207,7 @@ def test_row_59_another_address_than_the_members_own_is_refused(trio):
     leader = trio.leader()
     target = trio.followers(leader)[0]
 
-    with pytest.raises(ConfigError, match=rf"{target.id} is at '{target.address}' and not at 'elsewhere:1'"):
+    with pytest.raises(ConfigError, match=rf"{target.id} is at '{target.address}', not 'elsewhere:1'"):
         leader.raft.leadership_transfer(target.id, "elsewhere:1").result(PATIENCE)
 
     trio.write(1)

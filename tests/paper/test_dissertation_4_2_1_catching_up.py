@@ -125,7 +125,7 @@ def test_a_server_that_is_too_slow_in_every_round_is_refused(steps):
 
     error = steps.error_of(future)
     assert isinstance(error, EnqueueTimeoutError)
-    assert f"after {rounds} rounds it is still too far behind" in str(error)
+    assert f"it is still too far behind after {rounds} rounds" in str(error)
     assert steps.members == ["s1", "s2", "s3"]
     assert steps.leader._peers.session_of("s4") is None  # nothing is sent to it any more
 
@@ -141,7 +141,7 @@ def test_a_server_that_cannot_be_reached_does_not_keep_other_changes_waiting_for
         steps.leader._on_timer()
         assert away.done() is (timeouts > 10)
 
-    assert "nothing could be sent to it" in str(steps.error_of(away))
+    assert "it is unreachable" in str(steps.error_of(away))
     assert not waiting.done() and steps.members == ["s1", "s2", "s3", "s9"]
 
 

@@ -39,7 +39,7 @@ def test_a_server_that_was_told_nothing_waits_and_never_stands():
 
 
 def test_a_server_that_was_told_nothing_does_not_stand_when_it_is_asked_to_either():
-    with stage(bootstrapped=False) as s, pytest.raises(NotVoterError, match="knows no cluster"):
+    with stage(bootstrapped=False) as s, pytest.raises(NotVoterError, match="not part of a cluster yet"):
         s.raft.campaign().result(PATIENCE)
 
 

@@ -1,10 +1,8 @@
-"""What a server says when its state machine has raised where it must not.
+"""Errors raised by the state machine: fatal failures, and exceptions that are the result of a command.
 
-Exceptions of the state machine's that are a command's answer: counted, and told where nobody reads them.
-
-Whoever reads a future's error says so to the ``_Raised`` that goes with it.  One that is let go
-of unread leaves a note, which the main thread turns into a line of the log; a command that
-succeeds pays nothing for this.
+An exception that is a command's result is stored in its future together with an ``_ErrorTracker``. If the
+future is garbage collected before the exception is retrieved, the tracker queues the exception and the main
+thread logs it. Successful commands pay nothing for this.
 """
 
 from __future__ import annotations
@@ -28,36 +26,40 @@ _SAY_SO_EVERY = 60.0  # seconds
 
 
 def restore_failure(meta: SnapshotMeta, error: BaseException) -> FSMFailedError:
-    """What happened, what it means, what to do now."""
+    """Return the fatal error for a failed ``FSM.restore``."""
     return FSMFailedError(
-        f"FSM.restore failed on snapshot {meta.id} (entry {meta.index}, {meta.size} bytes) with {error!r}: without the "
-        f"state there is nothing to apply entries to, so the server does not run. Nothing is lost: mend the FSM, or "
-        f"restore the snapshot elsewhere to see what is wrong with it, and start the server again"
+        f"FSM.restore failed on snapshot {meta.id} (entry {meta.index}, {meta.size} bytes) with {error!r}. "
+        "The server cannot run without this state, but no data was lost. Fix the FSM, or restore the "
+        "snapshot elsewhere to diagnose it, then restart the server"
     )
 
 
 def fsm_failure(call: str | None, log: Log, error: BaseException) -> FSMFailedError:
-    """What happened, what it means, what to do now."""
+    """Return the fatal error for an FSM method that failed on the entry ``log``."""
     return FSMFailedError(
-        f"FSM.{call or 'apply'} failed at entry {log.index} (term {log.term}) with {error!r}, which depends on this "
-        f"server: applying the next entry would make its state differ from the others', so it stopped. Mend "
-        f"the cause (a full disk, memory, the FSM's code) and start it again; the entry is applied anew. If it "
-        f"stops every server, deploy an FSM that handles the entry and start them again: "
-        f"see docs/operations/troubleshooting.md"
+        f"FSM.{call or 'apply'} failed at entry {log.index} (term {log.term}) with {error!r}. The error may "
+        "be specific to this server, so the server stopped to keep its state from diverging. Fix the cause "
+        "(a full disk, lack of memory, a bug in the FSM) and restart the server; the entry will be applied "
+        "again. If the entry stops every server, deploy an FSM that handles it and restart them; see "
+        "docs/operations/troubleshooting.md"
     )
 
 
 def open_state(event: Restore) -> BinaryIO:
-    """What the state machine is to read; NodeFailedError if that is gone."""
+    """Open the snapshot that the FSM is to restore.
+
+    Raises:
+        NodeFailedError: If the snapshot can no longer be opened.
+    """
     try:
         return event.open()
     except NodeFailedError:
         raise
     except Exception as error:
-        # Where few are kept, one that was received and then refused may have taken its place.
+        # If few snapshots are retained, one that was received and then rejected may have displaced this one.
         raise StorageError(
-            f"snapshot {event.meta.id}, whose state the FSM is to have, cannot be opened any more: {error!r}. Start "
-            f"the server again: it begins with the newest one that can be read"
+            f"failed to open snapshot {event.meta.id} to restore the FSM: {error!r}. Restart the server; it "
+            "will start from the newest readable snapshot"
         ) from error
 
 
@@ -67,7 +69,7 @@ class _Note(NamedTuple):
 
 
 class _Raised:
-    """Goes with the future of a command that raised.  When the last reference is gone, nobody can read it any more."""
+    """An object owned by a failed command's future, whose finalizer reports an unretrieved error."""
 
     __slots__ = ("_errors", "_note")
 
@@ -76,11 +78,12 @@ class _Raised:
         self._note: _Note | None = note
 
     def was_read(self) -> None:
-        """Somebody has looked at the exception."""
+        """Mark the exception as retrieved."""
         self._note = None
 
     def __del__(self) -> None:
-        # On any thread, at any point of its code, and when the interpreter ends: nothing here may wait or raise.
+        # This can run on any thread, at any point, and during interpreter shutdown, so it must not block or
+        # raise.
         note = self._note
         if note is not None:
             with suppress(BaseException):
@@ -88,18 +91,19 @@ class _Raised:
 
 
 class RaisedErrors:
-    """Those of one server.
+    """One server's record of command exceptions that no caller has retrieved.
 
     Attributes:
-        unread: how many were let go of unread.
+        unread: The number of futures that were discarded with their exception unretrieved.
     """
 
     def __init__(self, server_id: str, metrics: Metrics) -> None:
         self._server_id = server_id
         self._metrics = metrics
-        self._unread: deque[_Note | None] = deque()  # the first with what it was, the others to be counted
+        # Only the first error is kept; None counts each later one.
+        self._unread: deque[_Note | None] = deque()
         self._told = 0
-        self._unasked: _Note | None = None  # the latest of a command that no caller here waits for
+        self._unasked: _Note | None = None  # the latest error of a command that has no future on this server
         self._unasked_since = 0
         self._say_at = -inf
         self._say_unasked_at = -inf
@@ -110,7 +114,7 @@ class RaisedErrors:
         return self._told + len(self._unread)
 
     def answer(self, log: Log, error: Exception, future: RaftFuture[Any] | None) -> None:
-        """Finish the ``future`` of the command ``log`` with what it raised.  On the FSM thread."""
+        """Record that a command raised ``error``, and fail its future if it has one. FSM thread only."""
         self._metrics.apply_errors_total += 1
         note = _Note(log.index, error)
         if future is None:
@@ -126,7 +130,7 @@ class RaisedErrors:
             self._say_unread()
 
     def say(self, now: float) -> None:
-        """Write down what has come together, at most once a minute.  Main thread."""
+        """Log the accumulated errors, at most once a minute. Main thread only."""
         if self._unread and now >= self._say_at:
             self._say_at = now + _SAY_SO_EVERY
             self._say_unread()
@@ -135,7 +139,7 @@ class RaisedErrors:
             self._say_unasked_at = now + _SAY_SO_EVERY
             count, self._unasked_since, self._unasked = self._unasked_since, 0, None
             _log.info(
-                "the state machine raised for commands that other servers were asked for count=%d latest_entry=%d "
+                "the state machine raised for commands submitted on other servers count=%d latest_entry=%d "
                 "error=%r [id=%s]",
                 count,
                 note.entry,
@@ -144,7 +148,7 @@ class RaisedErrors:
             )
 
     def close(self) -> None:
-        """The server has ended: say what is left, and from now on the next one at once."""
+        """Log the remaining errors at shutdown. Errors that are reported later are logged immediately."""
         if self._unread:
             self._say_unread()
         self._closed = True
@@ -157,9 +161,10 @@ class RaisedErrors:
         self._told += len(notes)
         for note in notes:
             if note is not None:
-                more = f", as did {len(notes) - 1} more" if len(notes) > 1 else ""
+                more = f" and {len(notes) - 1} more" if len(notes) > 1 else ""
                 _log.warning(
-                    "the state machine raised for the command of entry %d%s, and nobody read the future: %r [id=%s]",
+                    "the state machine raised for the command at entry %d%s, and the exception was never "
+                    "retrieved: %r [id=%s]",
                     note.entry,
                     more,
                     note.error,

@@ -1,4 +1,4 @@
-"""What is left for the thread of the state machine to do."""
+"""The events in the FSM thread's inbox."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ class Committed(NamedTuple):
 
 
 class LookUp:
-    """More is committed than was handed over: read it from the log, as far as ``target``.
+    """A request to read committed entries up to ``target`` from the log and apply them.
 
-    The main thread may still raise the target until the FSM thread takes it.  The main thread
-    writes the target and then looks at ``taken``; the FSM thread does it the other way round.
+    The main thread may raise the target until the FSM thread takes the event. The main thread writes
+    ``target`` and then reads ``taken``, whereas the FSM thread writes ``taken`` and then reads ``target``. So
+    either the FSM thread sees the new target, or the main thread sees that it must queue a new event.
     """
 
     __slots__ = ("taken", "target")
@@ -37,7 +38,7 @@ class LookUp:
 
 
 class ReadAt(NamedTuple):
-    """Reads that may go on once everything up to ``target`` is applied."""
+    """Reads that can complete once all entries up to ``target`` are applied."""
 
     target: int
     futures: Sequence[RaftFuture[int]]
@@ -45,7 +46,7 @@ class ReadAt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Captured:
-    """The FSM's state right after the entry at ``index``, not written yet."""
+    """The FSM's state immediately after the entry at ``index``, not yet persisted."""
 
     state: FSMSnapshot | bytes
     index: int
@@ -55,14 +56,14 @@ class Captured:
 
 
 class Capture(NamedTuple):
-    """Somebody wants the state; gets it, or the reason why not."""
+    """A request to capture the FSM's state. The callback receives the state or an error."""
 
     newer_than: int
     answer: Callable[[Captured | RaftError], None]
 
 
 class Restore(NamedTuple):
-    """The FSM's whole state is replaced by a durable snapshot."""
+    """A request to replace the FSM's entire state with a durable snapshot."""
 
     meta: SnapshotMeta
     open: Callable[[], BinaryIO]
@@ -73,6 +74,9 @@ class Stop:
 
 
 class Awaited(Waiters):
-    """Who waits for one entry; ``callers`` counts them, from before they wait until after."""
+    """The threads that are waiting for one index to be applied.
+
+    ``callers`` is incremented before a thread starts to wait and decremented after it has finished.
+    """
 
     callers = 0

@@ -1,11 +1,11 @@
-"""The only caller of the user's state machine: in log order, each entry once, never a gap but where
-a snapshot takes the place of entries.
+"""The FSM thread, which is the only caller of the user's state machine.
 
-Runs on the ``pyraft-<id>-fsm`` thread.  It resolves the futures of commands, barriers
-and confirmed reads itself, because only here is it known what came of them, and when.
+The ``pyraft-<id>-fsm`` thread applies entries in log order and exactly once, and skips entries only where a
+snapshot replaces them. It also resolves the futures of commands, barriers and quorum-confirmed reads, because
+only this thread knows their outcome and when it is reached.
 
-It is longer than others because applying, reading, capturing and restoring all change one thing, how far the
-state machine is, and each has to leave it right for the others whatever the user's code raises.
+Applying, reading, capturing and restoring are in one class because they all depend on the applied index, and
+each must leave it consistent for the others whatever the user's code raises.
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ _log = logging.getLogger(__name__)
 
 
 class FsmRunner:
-    """Hands committed entries to the FSM.
+    """The runner that applies committed entries to the FSM.
 
     Attributes:
-        applied_index: of the last entry whose effect is in the FSM; read by any thread.
-        metrics: the server's, which begin with the FSM's.
-        has_changed: the FSM has had a command or a snapshot.
-        raised: what becomes of exceptions that are the answer to a command.
-        calling: what the user's code is busy with, for error messages; None in between.
-        ask_again: takes the futures of reads whose index was overtaken by a restore; never blocks.
+        applied_index: The index of the last entry reflected in the FSM. Any thread may read it.
+        metrics: The server's metrics, which are created here.
+        has_changed: Whether the FSM has applied a command or restored a snapshot.
+        unread_errors: The record of exceptions that commands raised.
+        calling: The name of the user code that is running, for error messages, or None.
+        retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
     """
 
     def __init__(
@@ -66,20 +66,20 @@ class FsmRunner:
         fail: Callable[[list[RaftFuture[Any]], Callable[[], BaseException]], None],
         restored: SnapshotMeta | None = None,
     ) -> None:
-        """Prepare.
+        """Initialize the runner.
 
         Args:
-            restored: the snapshot whose state the FSM has, or None if it is new.
-            on_progress: called on the FSM thread after each batch.
-            fail: finishes futures that will never be applied here, on a thread where their
-                callbacks harm nobody; never blocks.
+            on_progress: Called on the FSM thread after each batch.
+            fail: Fails the futures of entries that this server will never apply. It must not block, and must
+                run their callbacks on a thread where they cannot stall the server.
+            restored: The snapshot that the FSM was restored from, or None if the FSM is new.
         """
         self.applied_index = 0
         self._applied_term = 0
-        self._configuration, self._configuration_index = Configuration(), 0  # as of the applied index
+        self._configuration, self._configuration_index = Configuration(), 0  # as of applied_index
         if restored is not None:
             self._stands_at(restored)
-        self._restored_at = self.applied_index  # where the latest restore took the FSM
+        self._restored_at = self.applied_index  # the index of the latest restored snapshot
         self.has_changed = restored is not None
         self.ask_again: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
         self.metrics = Metrics()
@@ -87,60 +87,67 @@ class FsmRunner:
         self._runtime = runtime
         self.calling: str | None = None
         self.stopping = False
-        # One writer each: the snap thread may begin a trial before the FSM thread has left the one before.
+        # Two counters with one writer each instead of a flag: the snapshot thread may stage a restore before
+        # the FSM thread has finished the previous one.
         self._trials_begun = 0
         self._trials_ended = 0
         self.failure: BaseException | None = None
         self._fail_futures = fail
-        self._look_up: LookUp | None = None  # the latest one, while nothing was queued behind it
+        self._look_up: LookUp | None = None  # the latest such event, if nothing is queued after it
         self._inbox: Inbox = runtime.inbox(f"{server_id}-fsm")
         self._fsm = fsm
         self._batching = fsm if isinstance(fsm, BatchingFSM) else None
         self._fsm_log = log
         self._on_progress = on_progress
-        self._awaited: dict[int, Awaited] = {}  # callers' threads, by the entry that they wait for
-        self._coming_and_going = runtime.lock()  # of those threads; none of ours takes it
+        self._awaited: dict[int, Awaited] = {}  # waiting caller threads, by index
+        self._coming_and_going = runtime.lock()  # taken only by caller threads, never by the server's
         self._reads: list[ReadAt] = []
-        self._batch: Committed | None = None  # what is being applied, for whoever takes over
+        self._batch: Committed | None = None  # the batch being applied, so that abandon() can fail it
 
     @property
     def is_on_trial(self) -> bool:
-        """Whether the FSM's state may be one that nobody has decided upon yet."""
+        """Whether the FSM may hold the state of a user restore that is neither accepted nor rolled back yet."""
         return self._trials_ended != self._trials_begun
 
     @property
     def busy_with(self) -> str:
-        """The user's code that runs on the FSM thread, for messages."""
-        return "a function given to read()" if self.calling == "read" else f"FSM.{self.calling or 'apply'}"
+        """A description of the user code that is running on the FSM thread, for error messages."""
+        return "a function passed to read()" if self.calling == "read" else f"FSM.{self.calling or 'apply'}"
 
-    # -- any thread; never blocks ------------------------------------------------------------
+    # -- called from other threads --
 
     def committed(self, logs: Sequence[Log], futures: Futures | None = None) -> None:
-        """Apply ``logs`` and resolve the future that belongs to each, where there is one."""
-        self._look_up = None  # one that waits must not reach into what stands behind it
+        """Queue ``logs`` to be applied, and their futures, if any, to be resolved."""
+        # Do not extend a queued ApplyUpTo from now on, or it would apply entries of this batch without their
+        # futures.
+        self._look_up = None
         self._inbox.put(Committed(logs, futures))
 
     def committed_up_to(self, index: int) -> None:
-        """Apply everything up to ``index``, reading it from the log."""
+        """Queue all entries up to ``index`` to be read from the log and applied."""
         look_up = self._look_up
         if look_up is not None:
             look_up.target = index
             if not look_up.taken:
-                return  # it will be read with the new target
+                return  # the FSM thread will see the new target
         self._look_up = LookUp(index)
         self._inbox.put(self._look_up)
 
     def read_at(self, index: int, futures: Sequence[RaftFuture[int]]) -> None:
-        """Finish ``futures`` with ``index`` once that is applied, unless somebody does earlier."""
+        """Resolve ``futures`` with ``index`` once that index is applied, unless they are already done."""
         self._inbox.put(ReadAt(index, futures))
 
     def wait_applied(self, index: int, timeout: float | None) -> bool:
-        """Block until the entry at ``index`` is applied or the thread ends, at most ``timeout`` seconds.
+        """Block until ``index`` is applied, the FSM thread stops, or ``timeout`` seconds have passed.
 
-        Returns whether one of them came true.  For callers' threads; it raises as ``Waiters.wait_until``.
+        For caller threads only. Raises the same errors as ``Waiters.wait_until``.
+
+        Returns:
+            False if the wait timed out, otherwise True.
         """
         fresh = Awaited(self._runtime)
-        with self._coming_and_going:  # where the FSM thread finds it, before the first look
+        # Register before the first check of the condition, so that the FSM thread's wake-up cannot be missed.
+        with self._coming_and_going:
             waiters = self._awaited.setdefault(index, fresh)
             waiters.callers += 1
         try:
@@ -152,53 +159,57 @@ class FsmRunner:
                     self._awaited.pop(index, None)
 
     def wake_waiting(self) -> None:
-        """Let everybody in ``wait_applied`` look again."""
-        for waiters in list(self._awaited.values()):  # no tuple: making one may let another thread in between
+        """Wake all threads in ``wait_applied`` so that they check their condition again."""
+        # Copy with list(), which is atomic. Building a tuple can let another thread run and modify the dict.
+        for waiters in list(self._awaited.values()):
             waiters.notify()
 
     def capture(self, newer_than: int, answer: Callable[[Captured | RaftError], None]) -> None:
-        """Let ``answer`` be called with the FSM's state if it is past ``newer_than``.
+        """Queue a capture of the FSM's state, provided that the applied index is greater than ``newer_than``.
 
-        On the FSM thread, where it must not block; with an error if there is no state to give.
+        The callback receives the state, or an error if there is none. It runs on the FSM thread and must not
+        block.
         """
         self._inbox.put(Capture(newer_than, answer))
 
     def restore(self, meta: SnapshotMeta, open: Callable[[], BinaryIO]) -> None:
-        """Replace the FSM's state by the snapshot that ``open()`` reads, if that is further."""
+        """Queue a restore from the snapshot that ``open()`` reads, if it is ahead of the FSM."""
         self._look_up = None
         self._inbox.put(Restore(meta, open))
 
     def try_out(self, trial: Trial) -> None:
-        """Let the FSM read a snapshot from outside, and apply nothing until there is a verdict."""
+        """Queue a staged restore. The FSM loads the snapshot and applies nothing until it is decided."""
         self._look_up = None
-        self._trials_begun += 1  # who looks at the FSM from another thread is not behind us in the inbox
+        # Count it before queueing it, because other threads read the FSM without going through the inbox.
+        self._trials_begun += 1
         self._inbox.put(trial)
 
     def stop(self, drain: bool = False) -> None:
-        """Let the thread end after the entry that it is applying.  What waits is failed.
+        """Stop the thread after the entry that it is applying, and fail the pending futures.
 
-        ``drain``: only after all that was handed over before.
+        Args:
+            drain: Whether to process everything that is already queued first.
         """
         if not drain:
             self.stopping = True
         self._inbox.put(Stop())
 
     def abandon(self) -> None:
-        """Take over from a thread that is stuck in user code: fail every future it still has."""
+        """Fail all pending futures on behalf of an FSM thread that is stuck in user code."""
         self.stopping = True
         self._inbox.close(self._dispose)
         self._dispose(self._batch)
         for read in list(self._reads):
             self._dispose(read)
 
-    # -- the FSM thread ----------------------------------------------------------------------
+    # -- FSM thread --
 
     def run(self) -> None:
-        """The thread's life.
+        """Process events until the runner is stopped.
 
         Raises:
-            NodeFailedError: the FSM failed in a way that depends on this server, or the log
-                cannot be read; the server must stop.
+            NodeFailedError: If the FSM failed with a fatal error or the log cannot be read. The server must
+                stop.
         """
         try:
             while not self.stopping:
@@ -223,7 +234,9 @@ class FsmRunner:
                 self._on_progress()
                 if self._awaited:
                     self._wake_reached()
-                del event  # its futures: somebody may wait for their end, and the next event for hours
+                # Drop the reference to the event's futures. An unretrieved exception is reported only when
+                # its future is collected, and the next event may be hours away.
+                del event
         except BaseException as error:
             self.failure = error
             raise
@@ -236,27 +249,31 @@ class FsmRunner:
             self.wake_waiting()
 
     def _wake_reached(self) -> None:
-        """Wake who waits for an entry that is applied.  The others would keep this thread from the interpreter."""
+        """Wake only the threads whose index is applied. The others would just compete for the GIL."""
         for index in list(self._awaited):
             if index <= self.applied_index:
                 self._wake(index)
 
     def _wake(self, index: int) -> None:
         waiters = self._awaited.pop(index, None)
-        if waiters is not None:  # else the last of them has just gone
+        if waiters is not None:  # otherwise the last waiter has just left
             waiters.notify()
 
     # reads
 
     def _finish_reads(self) -> None:
-        """Finish the reads whose index is applied, unless another state waits in the inbox."""
+        """Complete the reads whose index is applied, unless a restore is pending."""
         if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:
-            return  # callers look on their own threads, and would find that one, which may never be committed
-        later = []  # until the end they all stay in self._reads, for whoever takes over from a stuck callback
+            # Callers read the FSM on their own threads and could see the restored state, which may never be
+            # committed.
+            return
+        # Keep every read in self._reads until the loop ends, so that abandon() finds them if a callback gets
+        # stuck.
+        later = []
         for read in self._reads:
             if read.target < self._restored_at:
-                # The state is further than the index was when it was confirmed, and if the snapshot is
-                # from outside nobody may have seen it yet: the leader tells when it is committed.
+                # A restore has moved the state past the confirmed read index. If it was a user restore, the
+                # state may not be committed yet, so get a new read index from the leader.
                 self.ask_again(read.futures)
                 continue
             if read.target > self.applied_index:
@@ -266,10 +283,10 @@ class FsmRunner:
                 future.try_set_result(read.target)
         self._reads = later
 
-    # the log
+    # log entries
 
     def _dispose(self, event: Any) -> None:
-        """Fail the futures of commands that are not applied here any more."""
+        """Fail the futures or the callback of an event that will not be processed."""
         failure = self.failure
         if isinstance(event, Capture | Trial):
             event.answer(RaftShutdownError(failure=failure))
@@ -297,29 +314,32 @@ class FsmRunner:
             self._apply(batch.logs, batch.futures)
             if self.applied_index >= batch.logs[-1].index:
                 self._batch = None
-        del batch  # as in _apply_one_by_one
+        del batch  # see _apply_one_by_one
 
     def _finish_replaced(self, batch: Committed) -> None:
-        """A snapshot takes their place.  What the FSM would have answered to commands nobody knows."""
+        """Complete the futures of a batch that a snapshot has superseded, with unknown results."""
         text = (
-            "the command was committed, and before it was applied on this server a snapshot took its place, of another "
-            "leader or from outside: what the state machine answered is not known here. Read the state"
+            "the command was committed, but a snapshot from another leader or from a user restore "
+            "superseded it before this server applied it, so its result is unknown. Read the state to "
+            "determine the outcome"
         )
         unknown: list[RaftFuture[Any]] = []
         for log, future in zip(batch.logs, batch.futures or (), strict=False):
             if future is None or future.done():
                 continue
             if log.type in (LogType.CONFIGURATION, LogType.NOOP):
-                future.try_set_result(None)  # all that was asked for is that it is committed
+                future.try_set_result(None)  # these futures wait only for the commit
             else:
                 unknown.append(future)
         self._fail_futures(unknown, lambda: OutcomeUnknownError(text))
 
     def apply_up_to(self, last: int) -> None:
-        """Apply what the log has up to ``last``.  On the FSM thread, or where there is none.
+        """Read the entries up to ``last`` from the log and apply them.
+
+        Must be called on the FSM thread, if there is one.
 
         Raises:
-            NodeFailedError: as ``run``.
+            NodeFailedError: If the FSM failed with a fatal error or the log cannot be read.
         """
         while self.applied_index < last and not self.stopping:
             try:
@@ -328,15 +348,16 @@ class FsmRunner:
                 if self._waits_for_snapshot(self.applied_index + 2):
                     return
                 raise CorruptStoreError(
-                    f"entry {self.applied_index + 1} is committed, and the log has lost it. {REJOIN}"
+                    f"committed entry {self.applied_index + 1} is missing from the log. {REJOIN}"
                 ) from error
             self._apply(logs, None)
             self._wake_reached()
 
     def _waits_for_snapshot(self, next_index: int) -> bool:
-        """Whether what comes before ``next_index`` is gone, and a snapshot on its way instead.
+        """Return whether a pending snapshot replaces the unapplied entries before ``next_index``.
 
-        Its position was published before the entries went, so a reader that misses one looks here.
+        The snapshot's position is published before the entries are deleted, so a reader that finds an entry
+        missing always sees the snapshot here.
         """
         applied = self.applied_index
         return next_index > applied + 1 and self._fsm_log.snapshot.index > applied
@@ -344,14 +365,14 @@ class FsmRunner:
     def _apply(self, logs: Sequence[Log], futures: Futures | None) -> None:
         if futures is None:
             futures = (None,) * len(logs)
-        if logs[0].index <= self.applied_index:  # committed_up_to() was faster
+        if logs[0].index <= self.applied_index:  # an earlier committed_up_to() already covered these
             skip = self.applied_index + 1 - logs[0].index
-            self._dispose(Committed(logs[:skip], futures[:skip]))  # no future is dropped silently
+            self._dispose(Committed(logs[:skip], futures[:skip]))  # never leave a future unresolved
             logs, futures = logs[skip:], futures[skip:]
         if logs and logs[0].index != self.applied_index + 1:
             raise CorruptStoreError(
-                f"entry {logs[0].index} would be applied after entry {self.applied_index}: the log has a gap. Keep "
-                f"the data directory and report a bug"
+                f"the log has a gap: entry {logs[0].index} would be applied after entry "
+                f"{self.applied_index}. Keep the data directory and report a bug"
             )
         before = self.applied_index
         if not self.has_changed:
@@ -361,13 +382,14 @@ class FsmRunner:
             self._apply_in_batches(self._batching, logs, futures)
         else:
             self._apply_one_by_one(self._fsm, logs, futures)
-        del logs, futures  # as there
+        del logs, futures  # see _apply_one_by_one
         self.metrics.applied(self._runtime.measured() - began, before + 1, self.applied_index)
 
     def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures) -> None:
         apply = fsm.apply
         pairs = zip(logs, futures, strict=True)
-        # An error's traceback keeps this frame and its callers', and would keep the whole batch with them.
+        # An exception's traceback references this frame and its callers' frames, and would keep the entire
+        # batch alive through their locals.
         del logs, futures
         for log, future in pairs:
             if self.stopping:
@@ -393,10 +415,10 @@ class FsmRunner:
                 self._wake(log.index)
             if error is not None:
                 self.raised.answer(log, error, future)
-                error = future = None  # or they would keep each other, through this frame
+                error = future = None  # break the cycle future -> error -> this frame -> future
             elif future is not None:
                 future.try_set_result(result)
-        del pairs  # it has the last future
+        del pairs  # it still references the last future
 
     def _apply_in_batches(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> None:
         start = 0
@@ -410,11 +432,11 @@ class FsmRunner:
                 end = start + 1
                 self._apply_one_by_one(fsm, logs[start:end], futures[start:end])
             start = end
-        del logs, futures  # as in _apply_one_by_one
+        del logs, futures  # see _apply_one_by_one
 
     def _apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> None:
         self.calling = "apply_batch"
-        results: Any = logs  # until it has returned
+        results: Any = logs  # a sentinel until apply_batch() returns
         try:
             results = fsm.apply_batch(logs)
             count = len(results)
@@ -422,7 +444,7 @@ class FsmRunner:
             if results is logs:
                 self._fail(raised, logs[0], futures[0])
             what = (
-                f"apply_batch() returned {type(results).__name__}: return a list, one result for each command"
+                f"apply_batch() must return a list with one result per command, got {type(results).__name__}"
             )
             self._fail(TypeError(what), logs[0], futures[0])
         if count != len(logs):
@@ -443,7 +465,7 @@ class FsmRunner:
             elif future is not None:
                 future.try_set_result(result)
         self.calling = None
-        del logs, futures, results, log, future, result  # as in _apply_one_by_one
+        del logs, futures, results, log, future, result  # see _apply_one_by_one
 
     def _configuration_committed(self, log: Log, future: RaftFuture[Any] | None) -> None:
         self._configuration, self._configuration_index = decode_configuration(log.data), log.index
@@ -461,7 +483,7 @@ class FsmRunner:
     # snapshots
 
     def _stands_at(self, meta: SnapshotMeta) -> None:
-        """The FSM has the state of that snapshot."""
+        """Record that the FSM now has the state of the snapshot ``meta``."""
         self._configuration, self._configuration_index = meta.configuration, meta.configuration_index
         self._applied_term = meta.term
         self.applied_index = meta.index
@@ -470,7 +492,8 @@ class FsmRunner:
         if self.applied_index <= event.newer_than:
             event.answer(
                 NothingNewToSnapshotError(
-                    f"nothing was applied since the snapshot of entry {event.newer_than}: there is nothing to do"
+                    "nothing new to snapshot: no entries were applied since the snapshot at entry "
+                    f"{event.newer_than}"
                 )
             )
             return
@@ -478,10 +501,10 @@ class FsmRunner:
         began = self._runtime.measured()
         try:
             state = self._fsm.snapshot()
-        except BaseException as raised:  # SystemExit, too: the thread is not the FSM's to end
+        except BaseException as raised:  # includes SystemExit: user code must not end this thread
             error = SnapshotFailedError(
-                f"FSM.snapshot failed at entry {self.applied_index} with {raised!r}: the server goes on without a "
-                f"new snapshot, and its log grows. Mend the FSM"
+                f"FSM.snapshot failed at entry {self.applied_index} with {raised!r}. The server keeps "
+                "running, but its log grows until a snapshot succeeds. Fix the FSM"
             )
             error.__cause__ = raised
             event.answer(error)
@@ -492,7 +515,7 @@ class FsmRunner:
         if not isinstance(state, FSMSnapshot | bytes):
             event.answer(
                 SnapshotFailedError(
-                    f"FSM.snapshot returned {type(state).__name__}: return bytes or an FSMSnapshot"
+                    f"FSM.snapshot must return bytes or an FSMSnapshot, got {type(state).__name__}"
                 )
             )
             return
@@ -505,7 +528,7 @@ class FsmRunner:
     def _restore(self, event: Restore) -> None:
         meta = event.meta
         if meta.index <= self.applied_index or meta.index < self._fsm_log.snapshot.index:
-            return  # a later one waits behind it, and this one may not be kept any more
+            return  # obsolete: the FSM is past it, or a newer one is queued and this one may be deleted
         source = open_state(event)
         self.has_changed = True
         self.calling = "restore"
@@ -547,7 +570,7 @@ class FsmRunner:
                 self.calling = None
                 trial.answer(None)
             case Verdict.ENDED:
-                self.stopping = True  # the state is of no log: nothing may be applied to it
+                self.stopping = True  # the state matches no log, so nothing may be applied to it
                 return
         self._trials_ended += 1
 
@@ -560,10 +583,10 @@ class FsmRunner:
             self._fail(error, log, future)
 
     def _fail(self, error: BaseException, log: Log, future: RaftFuture[Any] | None) -> None:
-        """Stop the server: its state may no longer be what the log says.
+        """Stop the server, because the FSM's state may no longer match the log.
 
         Raises:
-            FSMFailedError: always.
+            FSMFailedError: Always.
         """
         failure = fsm_failure(self.calling, log, error)
         if future is not None:

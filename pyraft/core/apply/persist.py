@@ -1,4 +1,4 @@
-"""From a captured state to a durable snapshot."""
+"""Writing a captured FSM state to a durable snapshot."""
 
 from __future__ import annotations
 
@@ -22,14 +22,16 @@ _log = logging.getLogger(__name__)
 def write_snapshot(
     store: SnapshotStore, captured: Captured, transport: Transport, lineage: bytes
 ) -> SnapshotMeta:
-    """Write ``captured`` into a new snapshot of ``store``, durable on return; release it in any case.
+    """Write ``captured`` to a new snapshot in ``store``, and return once it is durable.
+
+    The captured state is released whether or not the write succeeds.
 
     Args:
-        lineage: of the log up to there (SnapshotMeta).
+        lineage: The log checksums up to the captured index. See ``SnapshotMeta``.
 
     Raises:
-        SnapshotFailedError: the FSM could not write its state; nothing is kept.
-        StorageError: the disk failed; nothing is kept.
+        SnapshotFailedError: If the FSM failed to write its state. No snapshot is stored.
+        StorageError: If the disk failed. No snapshot is stored.
     """
     try:
         return _write(store, captured, transport, lineage)
@@ -52,17 +54,17 @@ def _write(store: SnapshotStore, captured: Captured, transport: Transport, linea
     except RaftError:
         raise
     except Exception as error:
-        raise StorageError(f"the snapshot store could not begin a snapshot: {error}") from error
+        raise StorageError(f"the snapshot store failed to create a snapshot: {error}") from error
     try:
         _persist(captured.state, sink)
         sink.complete(lineage)
-    except BaseException as error:  # SystemExit, too: the thread is not the FSM's to end
+    except BaseException as error:  # includes SystemExit: user code must not end this thread
         cancel(sink)
         if isinstance(error, RaftError | KeyboardInterrupt):
             raise
         raise SnapshotFailedError(
-            f"the snapshot of entry {captured.index} could not be written: {error!r}. The server goes on without "
-            f"it, and its log grows"
+            f"failed to write the snapshot at entry {captured.index}: {error!r}. The server keeps running, "
+            "but its log grows until a snapshot succeeds"
         ) from error
     return SnapshotMeta(
         sink.id,
@@ -76,72 +78,75 @@ def _write(store: SnapshotStore, captured: Captured, transport: Transport, linea
 
 
 def release(captured: Captured) -> None:
-    """As ``release_state``."""
+    """Release the state in ``captured``. Errors are logged, not raised."""
     release_state(captured.state)
 
 
 def release_state(state: FSMSnapshot | bytes) -> None:
-    """Let the FSM free what it captured; what goes wrong then is only logged."""
+    """Let the FSM free a captured state. Errors are logged, not raised."""
     try:
         if isinstance(state, FSMSnapshot):
             state.release()
     except KeyboardInterrupt:
         raise
     except BaseException:
-        _log.exception("FSMSnapshot.release failed; nobody else is affected")
+        _log.exception("FSMSnapshot.release failed; ignoring the error")
 
 
 def cancel(sink: SnapshotSink) -> None:
-    """Drop a snapshot that will not be completed; what goes wrong then is only logged."""
+    """Discard an incomplete snapshot. Errors are logged, not raised."""
     try:
         sink.cancel()
     except Exception:
-        _log.exception("a snapshot that failed could not be removed id=%s", sink.id)
+        _log.exception("failed to remove an incomplete snapshot id=%s", sink.id)
 
 
 def copy_all(source: BinaryIO, sink: SnapshotSink, size: int, check: Callable[[], None]) -> int:
-    """Write all that ``source`` reads to ``sink``; return how much that was.
+    """Copy ``source`` to ``sink``, and return the number of bytes copied.
 
     Args:
-        check: called before each piece; what it raises ends this.
+        check: Called before each chunk. It raises to abort the copy.
 
     Raises:
-        SnapshotFailedError: it cannot be read, or is not ``size`` bytes.
-        StorageError: it cannot be written.
+        SnapshotFailedError: If ``source`` cannot be read or does not contain exactly ``size`` bytes.
+        StorageError: If ``sink`` cannot be written.
     """
     copied = 0
     while copied <= size:
         check()
         try:
             chunk = source.read(_CHUNK_BYTES)
-        except RaftError:  # of a backup, which says more
+        except RaftError:  # from a backup reader, whose message is more specific
             raise
         except BaseException as error:
             raise SnapshotFailedError(
-                f"the snapshot could not be read after {copied} bytes: {error!r}"
+                f"failed to read the snapshot after {copied} bytes: {error!r}"
             ) from error
         if not chunk:
             break
         if not isinstance(chunk, bytes | bytearray | memoryview):
             raise SnapshotFailedError(
-                f"the snapshot's reader gives {type(chunk).__name__} and not bytes: open the file in binary mode"
+                f"the snapshot reader returned {type(chunk).__name__} instead of bytes; open the file in "
+                "binary mode"
             )
         sink.write(chunk)
         copied += len(chunk)
     if copied != size:
         count = f"more than {size}" if copied > size else str(copied)
         raise SnapshotFailedError(
-            f"the snapshot has {count} bytes and its description says {size}: it is cut off, or they do not belong "
-            f"together. Nothing has changed"
+            f"the snapshot has {count} bytes but its metadata says {size}: it is truncated, or the metadata "
+            "belongs to another snapshot. Nothing was changed"
         )
     return copied
 
 
 def persist(state: FSMSnapshot | bytes, sink: SnapshotSink) -> int:
-    """Write ``state`` to ``sink``, which the caller closes or cancels; return the number of bytes.
+    """Write ``state`` to ``sink`` and return the number of bytes. The caller closes or cancels the sink.
+
+    Exceptions from ``FSMSnapshot.persist`` propagate.
 
     Raises:
-        SnapshotFailedError: the FSM wrote nothing; or whatever it raises.
+        SnapshotFailedError: If the FSM wrote nothing.
     """
     counting = _Counting(sink)
     _persist(state, counting)
@@ -155,16 +160,16 @@ def _persist(state: FSMSnapshot | bytes, sink: _Counting) -> None:
     state.persist(sink)
     if not sink.size:
         raise SnapshotFailedError(
-            "FSMSnapshot.persist wrote nothing: write the whole state with sink.write(); an empty state needs some "
-            "bytes, too, that restore() understands"
+            "FSMSnapshot.persist wrote nothing. Write the entire state with sink.write(); even an empty "
+            "state needs some bytes that restore() can read"
         )
 
 
 class _Counting(SnapshotSink):
-    """What an FSM writes to: counts, and lets it close the sink early or not at all.
+    """The sink that the FSM writes to. It counts bytes and makes ``close`` optional.
 
-    An early close must not show the snapshot: persist() may still fail, or be failing, and half a
-    state would be the newest one.
+    Closing it does not publish the snapshot. ``persist()`` may still fail afterward, or may be closing the
+    sink because it is failing, and a partial state would then become the newest snapshot.
     """
 
     def __init__(self, sink: SnapshotSink) -> None:
@@ -180,7 +185,7 @@ class _Counting(SnapshotSink):
         if self._closed:
             raise SnapshotFailedError("FSMSnapshot.persist wrote to its sink after closing it")
         if not isinstance(data, bytes):
-            data = memoryview(data).cast("B")  # of numbers, len() would not count the bytes
+            data = memoryview(data).cast("B")  # for a buffer of wider items, len() is not the size in bytes
         self._sink.write(data)
         self.size += len(data)
         return len(data)
@@ -192,7 +197,7 @@ class _Counting(SnapshotSink):
         self._closed = True
 
     def complete(self, lineage: bytes) -> None:
-        """Persist() is through: now show it."""
+        """Publish the snapshot after ``persist()`` has returned."""
         self._sink.lineage = lineage
         self._sink.close()
 

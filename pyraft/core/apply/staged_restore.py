@@ -1,8 +1,8 @@
-"""Our state machine reads a snapshot from outside before it becomes durable or is sent to anybody.
+"""Staging of a user restore: the leader's FSM loads the snapshot before it is published or replicated.
 
-A file that no state machine can read would otherwise stop this server at every start, and, when the
-caller tries again, the next leader.  The FSM thread captures the state, reads the new one, and then waits
-for the snap thread's verdict: the new one stays, or the old one comes back.  Nothing is applied in between.
+Without this step, a file that the FSM cannot read would stop this server at every startup, and then the next
+leader when the caller retries. The FSM thread captures the current state, loads the new one, and waits for
+the snapshot thread to decide whether to keep it or roll back. No entries are applied in between.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ if TYPE_CHECKING:
 
 
 class Verdict(Enum):
-    """What becomes of a state that is on trial."""
+    """The outcome of a staged restore."""
 
     KEPT = "kept"
-    TAKEN_BACK = "taken back"
+    TAKEN_BACK = "rolled back"
     ENDED = "ended"
 
 
 class Trial:
-    """One snapshot from outside, and the state that it may replace.
+    """A user-provided snapshot that is being loaded, together with the state to roll back to.
 
     Attributes:
-        meta: where it will stand if it is kept.
-        verdict: what becomes of it; ENDED means that the server stops.
-        rewritten: the state to store in place of the backup, if the FSM adjusted it.
+        meta: The metadata that the snapshot will have if it is kept.
+        decision: The outcome. ``STOPPED`` means that the server is stopping.
+        rewritten: The state to store in place of the backup, if the FSM adjusted it.
     """
 
     def __init__(
@@ -46,12 +46,13 @@ class Trial:
         draft: Draft,
         answer: Callable[[RaftError | None], None],
     ) -> None:
-        """Prepare.
+        """Initialize the staged restore.
 
         Args:
-            draft: what is to be read; durable, but no snapshot yet.
-            answer: is told what is wrong with it, or None; and after a verdict against it again,
-                once the old state is back.  Called on the FSM thread, where it must not block.
+            staged: The snapshot to load, which is on disk but not yet published.
+            callback: Called with the error from loading the snapshot, or with None on success. After a
+                rollback it is called again once the old state is restored. It runs on the FSM thread and must
+                not block.
         """
         self.meta = meta
         self.answer = answer
@@ -63,17 +64,17 @@ class Trial:
         self._way_back: Callable[[], BinaryIO] | None = None
         self._has_verdict = runtime.signal()
 
-    # -- the FSM thread ------------------------------------------------------------------------
+    # -- FSM thread --
 
     def read(self, fsm: FSM) -> SnapshotFailedError | None:
-        """Let ``fsm`` have the new state; return what is wrong if it cannot read it."""
+        """Capture the current state of ``fsm`` and load the new one. Return the error if loading fails."""
         try:
             before = fsm.snapshot()
             if isinstance(before, FSMSnapshot | bytes):
                 self._before = before
             else:
                 self._why_no_way_back = f"FSM.snapshot returned {type(before).__name__}"
-        except BaseException as raised:  # perhaps that is why somebody restores a backup
+        except BaseException as raised:  # not fatal: a broken state may be the reason for the restore
             self._why_no_way_back = f"FSM.snapshot failed with {raised!r}"
         try:
             with self._draft.read_back() as source:
@@ -83,49 +84,55 @@ class Trial:
                     self.rewritten = fsm.snapshot()
                     if not isinstance(self.rewritten, FSMSnapshot | bytes):
                         raise TypeError(f"FSM.snapshot returned {type(self.rewritten).__name__}")
-        except BaseException as raised:  # SystemExit, too: the thread is not the FSM's to end
+        except BaseException as raised:  # includes SystemExit: user code must not end this thread
             error = SnapshotFailedError(
-                f"the state machine cannot read this backup: FSM.restore failed with {raised!r}. Nothing has changed, "
-                f"and nobody else was given it. Is it the right file, and of this version of the program?"
+                f"the state machine cannot read this backup: FSM.restore failed with {raised!r}. Nothing "
+                "was changed, and the backup was not sent to other servers. Check that it is the right "
+                "file and matches this version of the application"
             )
             error.__cause__ = raised
             return error
         return None
 
     def wait(self) -> Verdict:
-        """Block until there is a verdict; the snap thread gives one whatever happens to it."""
+        """Block until there is a decision. The snapshot thread always provides one, even if it fails."""
         self._has_verdict.wait()
         return self.verdict
 
     def go_back(self, fsm: FSM) -> None:
-        """Let ``fsm`` have its old state again.
+        """Restore the previous state of ``fsm``.
 
         Raises:
-            FSMFailedError: it cannot be had; the server must stop, and finds it at its next start.
+            FSMFailedError: If that fails. The server must stop; it recovers the state from disk at the next
+                startup.
         """
         try:
             if self._way_back is None:
-                raise SnapshotFailedError(self._why_no_way_back or "it could not be written")
+                raise SnapshotFailedError(self._why_no_way_back or "failed to write the previous state")
             with self._way_back() as source:
                 fsm.restore(source)
         except BaseException as raised:
             raise FSMFailedError(
-                f"a backup was not restored, and the state machine has not got its old state again ({raised!r}), so "
-                f"this server stops. On its disk nothing has changed: start it again, and do not restore that backup "
-                f"on another server"
+                f"the backup was not restored, and rolling back the state machine failed with {raised!r}, "
+                "so this server is stopping. Its disk is unchanged: restart it, and do not restore this "
+                "backup on another server"
             ) from raised
 
-    # -- the snap thread -----------------------------------------------------------------------
+    # -- snapshot thread --
 
     def keep(self) -> None:
-        """The new state stays."""
+        """Decide to keep the new state."""
         self.verdict = Verdict.KEPT
         self._has_verdict.set()
 
     def take_back(self, make_sink: Callable[[], SnapshotSink]) -> Draft | None:
-        """The old state is to come back; return what the caller cancels when that is done.
+        """Decide to roll back, and prepare the previous state for the FSM thread to read.
 
-        ``make_sink``: makes a place for it on the disk.
+        Args:
+            make_sink: Creates a sink that holds the previous state on disk.
+
+        Returns:
+            The sink that the caller must cancel after the rollback, or None if none was needed.
         """
         before, draft = self._before, None
         try:
@@ -136,13 +143,13 @@ class Trial:
                 persist(before, draft)
                 self._way_back = draft.read_back
         except BaseException as raised:
-            self._why_no_way_back = f"it could not be written: {raised!r}"
+            self._why_no_way_back = f"failed to write the previous state: {raised!r}"
         self.verdict = Verdict.TAKEN_BACK
         self._has_verdict.set()
         return draft
 
     def end(self) -> None:
-        """Free what was captured.  Whatever became of it, there is a verdict now."""
+        """Release the captured states, and unblock the FSM thread if no decision was made."""
         self._has_verdict.set()
         for state in (self._before, self.rewritten):
             if state is not None:
@@ -150,7 +157,7 @@ class Trial:
 
 
 class Draft(SnapshotSink):
-    """A sink whose bytes can be read before it is closed, also where the store's own cannot do that."""
+    """A sink that can be read back before it is closed. It keeps a temporary copy if the store's sink cannot."""
 
     def __init__(self, sink: SnapshotSink) -> None:
         self._sink = sink

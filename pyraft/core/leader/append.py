@@ -1,9 +1,8 @@
-"""What callers propose goes into the leader's log, a batch at a time, and to every follower.
+"""Batching of proposals into the leader's log.
 
-Main thread only.  Entries go to the replicators from memory before the leader's own
-write; its own copy counts only after that write returned (dissertation §10.2.1).
-
-When the leader leaves its queue alone for a moment, because callers are on the way with more.  Main thread only.
+Main thread only. The replicators receive new entries from memory before the leader writes them to its own
+disk, so the writes run in parallel. The leader counts its own copy toward the quorum only after its write has
+returned (dissertation §10.2.1).
 """
 
 from __future__ import annotations
@@ -27,15 +26,17 @@ from .transfer import Transfers
 from .user_restore import ExternalRestore
 
 LONGEST_WAIT_FOR_CALLERS = 0.05  # seconds
-_SLOW_CALLERS = 0.003, 0.001  # seconds, and for each: another thread keeps the interpreter from them
+# A base and a per-proposal time in seconds. A longer delay means that another thread is keeping the GIL from
+# the callers.
+_SLOW_CALLERS = 0.003, 0.001
 
 
 class Appending:
-    """The way into the log of one leadership.
+    """The path by which entries are added to the log during one term of leadership.
 
     Attributes:
-        callers: the wait for more of them.
-        taken: proposals that are out of the queue and not yet in flight.
+        batch_delay: The delay that lets more proposals join a batch.
+        taken: Proposals that have left the queue but are not in the in-flight list yet.
     """
 
     def __init__(
@@ -55,51 +56,57 @@ class Appending:
         self._restore = restore
         self.callers = CallersWait(node)
         self.taken: list[Proposal] = []
-        self._unapplied: deque[tuple[int, int]] = deque()  # (last index, bytes) of appended batches
+        self._unapplied: deque[tuple[int, int]] = deque()  # (last index, size in bytes) of each batch
         self._unapplied_bytes = 0
 
     def append_waiting(self) -> Next | None:
-        """Take everything that waits, bounded by entries and bytes, into the log at once.
+        """Append the queued proposals as one batch, up to the entry and byte limits.
 
         Raises:
-            StorageError: as ``append``.
+            StorageError: If the write failed. See ``append``.
         """
         node, config = self._node, self._node.config
         is_handing_over, is_restoring = self._transfers.is_active, self._restore.is_active
         is_refusing = is_handing_over or is_restoring
         if not self.callers.end() and self.callers.begin(is_refusing):
             return None
-        node.proposals.channel.clear()  # before looking: a later poke is then not lost
+        # Clear before reading the queue, so that a notification for a later proposal is not lost.
+        node.proposals.channel.clear()
         if is_handing_over:
             self._refuse_during_transfer()
             return None
         if is_restoring:
-            return None  # its end pokes
+            return None  # the end of the restore sends a new notification
         entries, size = self._room()
         if not entries or not size:
-            return None  # the FSM pokes when it gets on
+            return None  # the FSM thread sends a notification when it makes progress
         proposals = node.proposals.take(
             min(entries, config.max_append_entries), min(size, config.max_append_bytes)
         )
         if not proposals:
             return None
-        self.taken = proposals  # theirs are the futures to fail if something goes wrong from here on
+        self.taken = proposals  # if anything fails from here on, these futures must be failed
         waited = node.proposals.longest_wait()
         if waited is not None:
             node.metrics.queue_seconds.add(waited)
         logs, futures = self._entries_for(proposals)
         transition = self.append(logs, futures)
         if len(node.proposals):
-            node.proposals.channel.poke()  # RPCs that came meanwhile go first
+            node.proposals.channel.poke()  # via the inbox, so that pending RPCs are handled first
             self.callers.left_some = True
         return transition
 
     def append(self, logs: list[Log], futures: list[RaftFuture[Any] | None]) -> Next | None:
-        """Append to the in-flight list, let the replicators go, write, and only then count ourselves.
+        """Add entries to the in-flight list, start replicating them, and write them to the local log.
+
+        The leader counts its own copy only after the write has returned.
+
+        Returns:
+            A transition to follower if the write took so long that the leader must step down, otherwise None.
 
         Raises:
-            StorageError: the write failed.  The entries may be at followers already, so their
-                indexes are spent: this leadership and this server end.
+            StorageError: If the write failed. Followers may already have the entries, so their indexes cannot
+                be reused in this term, and the server must stop.
         """
         node, commits = self._node, self._commits
         began = node.runtime.now()
@@ -132,14 +139,16 @@ class Appending:
         return None
 
     def first_entry(self) -> Log:
-        """A no-op that nobody else writes, so that logs of two leaders of one term differ from there on.
+        """Return the no-op that starts the term, with data that is unique to this leader.
 
-        There are two where a cluster was copied, or begun twice with the same members (rules/lineage.py).
+        Two leaders can have the same term if a cluster was copied, or bootstrapped twice with the same
+        members. The unique data makes their log checksums differ from this entry on (see
+        ``rules/log_checksum.py``).
         """
         return self.own_entry(LogType.NOOP, data_of_its_own(self._node.runtime.wall_time_ns()))
 
     def own_entry(self, type: LogType, data: bytes) -> Log:
-        """The next entry, of the leader itself."""
+        """Build the next log entry for data that originates from the leader rather than from a proposal."""
         last = self._node.state.log.last
         now = self._node.runtime.wall_time_ns()
         return Log(last.index + 1, self._leadership.term, type, data, b"", now)
@@ -152,7 +161,7 @@ class Appending:
             node.proposals.channel.poke()
 
     def _room(self) -> tuple[int, int]:
-        """How many more entries, and bytes, the log may run ahead of the FSM; 0: it must get on first."""
+        """Return how many more entries and bytes may be appended before the FSM catches up. Zero means wait."""
         config, applied, waiting = self._node.config, self._node.fsm.applied_index, self._node.proposals
         while self._unapplied and self._unapplied[0][0] <= applied:
             self._unapplied_bytes -= self._unapplied.popleft()[1]
@@ -167,7 +176,7 @@ class Appending:
         )
 
     def _entries_for(self, proposals: list[Proposal]) -> tuple[list[Log], list[RaftFuture[Any] | None]]:
-        """Give each proposal its index and term, and encode it once for disk and followers."""
+        """Assign an index and term to each proposal, and encode it once for both the disk and the followers."""
         term = self._leadership.term
         now = self._node.runtime.wall_time_ns()
         encode = EntryEncoder(term, now)
@@ -183,31 +192,33 @@ class Appending:
 
 
 def _worthwhile(used: int, limit: int, wanted: int) -> int:
-    """What is left of ``limit``; 0 if that is little beside what is ``wanted``.
+    """Return the unused part of ``limit``, or 0 if that is small compared with ``wanted``.
 
-    A write for every few entries that the FSM gets on would cost more than waiting for room for a batch.
+    Writing a few entries each time the FSM makes progress would cost more than waiting until a full batch
+    fits.
     """
     left = limit - used
     return left if left >= max(min(wanted, (limit + 1) // 2), 1) else 0
 
 
 def handing_over(id: str) -> Callable[[], LeadershipTransferInProgressError]:
-    """Why a leader refuses a command or a change for the moment."""
+    """Return a factory for the error that rejects requests during a leadership transfer."""
     return lambda: LeadershipTransferInProgressError(
-        f"{id} is handing over its leadership and takes no commands meanwhile: try again in a moment, on the new leader"
+        f"{id} is transferring leadership and is not accepting commands; retry shortly on the new leader"
     )
 
 
 class CallersWait:
-    """The wait for callers who have just got their answers, and are likely to bring more.
+    """A short delay before the next batch, for callers that are likely to propose again right away.
 
-    A batch for all of them costs hardly more than one for the first, and as long as they are
-    woken one by one this thread does not come in between.  While it lasts, the queue's mark stays
-    set and nobody pokes.  What ends it is whoever is woken last, a full queue, time, or any poke.
+    One batch for all of them costs little more than a batch for the first, and the main thread does not
+    compete with them while they are woken one by one. During the delay the queue's notification flag stays
+    set, so new proposals do not wake the main thread. The delay ends when the last caller has been woken, the
+    queue is full, the timeout expires, or any other notification arrives.
 
     Attributes:
-        ends_at: when at the latest, while it lasts; else inf.
-        left_some: whether the latest taking did not empty the queue.
+        ends_at: The deadline of the current delay, or infinity if there is none.
+        left_some: Whether the previous batch left proposals in the queue.
     """
 
     def __init__(self, node: NodeContext) -> None:
@@ -216,7 +227,7 @@ class CallersWait:
         self.left_some = False
 
     def end(self) -> bool:
-        """End the wait, and hurry those who are late; return whether there was one."""
+        """End the delay, hurrying any late callers, and return whether a delay was active."""
         if self.ends_at == inf:
             return False
         node = self._node
@@ -227,10 +238,11 @@ class CallersWait:
         return True
 
     def begin(self, is_refusing: bool) -> bool:
-        """Begin to wait if anybody is on the way; return whether it has begun.
+        """Start a delay if callers are still being woken, and return whether it was started.
 
         Args:
-            is_refusing: whether commands are refused or held back, so that a batch is not what to wait for.
+            is_rejecting: Whether proposals are currently rejected or held back, so that no batch would
+                follow.
         """
         node, config = self._node, self._node.config
         goes_on, self.left_some = self.left_some, False

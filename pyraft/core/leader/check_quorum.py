@@ -1,4 +1,4 @@
-"""How long a leader may believe that it leads: until a majority of the voters has not answered for a while.
+"""CheckQuorum: the leader steps down if a quorum of voters has not responded within ``leader_lease_timeout``.
 
 Main thread only.
 
@@ -16,35 +16,36 @@ _SHORTEST_CHECK = 0.01  # seconds
 
 
 class Lease:
-    """The lease of one leadership.
+    """The quorum check for one term of leadership.
 
     Attributes:
-        check_at: when to ask ``has_ended`` next.
+        check_at: When to call ``has_lost_quorum`` next.
     """
 
     def __init__(self, node: NodeContext, contacts: Callable[[], list[float]]) -> None:
-        """Prepare.
+        """Initialize the check.
 
         Args:
-            contacts: for every voter, when the latest request was sent that it answered.
+            contacts: Returns, for each voter, the send time of the latest request that it responded to.
         """
         self._node = node
         self._contacts = contacts
         self.check_at = 0.0
 
     def plan_check(self) -> None:
-        """Look again when it would end if nobody answered any more."""
+        """Schedule the next check for the time when quorum would be lost if no more responses arrived."""
         now = self._node.runtime.now()
         lasts = self._node.config.leader_lease_timeout
         self.check_at = min(max(self._ends_at(now), now + _SHORTEST_CHECK), now + lasts)
 
     def has_ended(self) -> bool:
-        """Whether no majority answered recently: the leader must step down (check quorum)."""
+        """Return whether the leader must step down because no quorum has responded recently."""
         now = self._node.runtime.now()
         if self._ends_at(now) > now:
             return False
         self._node.log.info(
-            "stepping down: no quorum of voters answered for %.3f s", self._node.config.leader_lease_timeout
+            "stepping down: no response from a quorum of voters for %.3f s",
+            self._node.config.leader_lease_timeout,
         )
         return True
 

@@ -1,4 +1,4 @@
-"""What a leader has in flight: committed once a majority of the voters holds it durably, then handed to the FSM thread.
+"""The leader's in-flight entries: committing them and passing them to the FSM.
 
 Main thread only.
 """
@@ -20,11 +20,11 @@ from .read_index import ReadRounds
 
 
 class Batch(NamedTuple):
-    """Entries of the in-flight list: in the log, not yet committed."""
+    """Entries that were appended together and are not committed yet, with their futures."""
 
     logs: Sequence[Log]
     futures: Sequence[RaftFuture[Any] | None]
-    began: float  # when they were appended, for the metrics
+    began: float  # time of the append, for the commit latency metric
 
     @property
     def last(self) -> int:
@@ -32,20 +32,20 @@ class Batch(NamedTuple):
 
 
 class CommittingLeader(Protocol):
-    """What a commit needs of the leader."""
+    """The part of the leader that ``InflightList`` calls."""
 
     def configuration_committed(self) -> None:
-        """The latest configuration is."""
+        """Handle the commit of the latest configuration."""
 
 
 class Committing:
-    """Which entries of one leadership are committed.
+    """The uncommitted entries of one term of leadership, and the logic that commits them.
 
     Attributes:
-        first_of_term: index of the first entry of this leadership.  Until it is committed, the commit index may
-            be behind what an earlier leader acknowledged.
-        written: index up to which our own copy is durable.  ``Appending`` moves it on.
-        in_flight: what ``Appending`` has put into the log and is not committed, in its order.
+        first_of_term: The index of the leader's first entry. Until that entry is committed, the commit index
+            may be lower than an index that an earlier leader acknowledged.
+        written: The last index that is durable in the leader's own log. ``Appender`` advances it.
+        in_flight: The batches that are appended but not committed, in log order.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Committing:
         self.in_flight: deque[Batch] = deque()
 
     def advance(self) -> None:
-        """Commit what a majority of the voters holds durably, and hand it to the FSM in one batch."""
+        """Commit the entries that a quorum has persisted, and pass them to the FSM in one batch."""
         state = self._node.state
         matched = []
         for voter in state.configuration.voters:
@@ -79,14 +79,15 @@ class Committing:
             else:
                 matched.append(0)
         commit = leader_commit_index(state.commit_index, matched, self.first_of_term)
-        # A peer may acknowledge entries that our own write has not finished; the rule allows
-        # to commit them, but what we have not got durably we do not hand out.
+        # A quorum of followers may acknowledge entries before the leader's own write has finished. Raft
+        # allows committing them, but the leader applies only entries that are durable in its own log.
         commit = min(commit, self.written)
         if commit <= state.commit_index:
             return
         before, configuration = state.commit_index, state.configurations.committed_index
         if commit >= state.remembers_at:
-            self._leadership.write_began_at = self._node.runtime.now()  # a disk may stall here, too
+            # This advance persists the commit index, and that write can stall like any other.
+            self._leadership.write_began_at = self._node.runtime.now()
         state.advance_commit(commit)
         self._leadership.write_began_at = None
         self._leadership.commit_index = commit
@@ -99,19 +100,20 @@ class Committing:
             self._changes.go_on()
 
     def begin_again_at(self, index: int) -> None:
-        """A snapshot up to ``index`` has replaced the log."""
+        """Reset the indexes after a snapshot at ``index`` has replaced the log."""
         self._leadership.commit_index = self.written = index
-        # As if this term began here: until the no-op is on a majority nobody may read the new state.
+        # Treat this as the start of the term: the restored state must not be read until the no-op that
+        # follows the snapshot is committed.
         self.first_of_term = index + 1
 
     def give_up(self) -> list[RaftFuture[Any]]:
-        """Forget what is in flight; return the futures of those who wait for it."""
+        """Remove all in-flight entries and return their futures."""
         futures = [future for batch in self.in_flight for future in batch.futures if future is not None]
         self.in_flight.clear()
         return futures
 
     def _hand_over(self, before: int, commit: int) -> None:
-        """Give the committed prefix of the in-flight list to the FSM thread."""
+        """Pass the committed prefix of the in-flight list to the FSM thread."""
         node = self._node
         if before + 1 < self.first_of_term:
             node.fsm.committed_up_to(min(commit, self.first_of_term - 1))

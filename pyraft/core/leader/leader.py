@@ -1,10 +1,8 @@
-"""The leader: takes what others ask of it, and stays or goes.
+"""The leader role: the event loop that dispatches requests and decides when to step down.
 
-Main thread only.  Its parts do the work: ``appending`` and ``committing`` move commands on, ``peers`` are
-those it replicates to, ``lease`` says how long it may believe that it leads.
-
-Everything that this object knows goes with it: the in-flight list, the sessions, the term
-it was elected in.
+Main thread only. The components in this package do the work: ``Appender`` and ``InflightList`` append and
+commit entries, ``Peers`` manages replication, and ``CheckQuorum`` detects the loss of quorum. All of this
+state belongs to one term and is discarded with the ``Leader`` object.
 """
 
 from __future__ import annotations
@@ -70,7 +68,7 @@ from .user_restore import ExternalRestore
 
 
 class Leader:
-    """One leadership."""
+    """The leader role for one term."""
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
@@ -82,7 +80,7 @@ class Leader:
             node, self._leadership.term, self._peers.match_of, self._peers.is_heard, self._peers.beat_now
         )
         self._restore = ExternalRestore(node, self)
-        self._departure: Next | None = None  # where to go once this server is no voter any more
+        self._departure: Next | None = None  # a pending step-down, which takes effect after the current event
         self._lease = Lease(node, self._peers.contacts)
         self._doubles = Doubles(node)
         self._commits = Committing(node, self._leadership, self._peers, self._reads, self._changes, self)
@@ -93,7 +91,7 @@ class Leader:
         self._failure: BaseException | None = None
 
     def run(self) -> Next:
-        """Serve events until this server no longer leads.
+        """Handle events until this server stops leading, and return the transition.
 
         Source: Figure 2, Rules for Servers, Leaders.
         """
@@ -117,7 +115,7 @@ class Leader:
             if server.id != node.id:
                 self._peers.start(server)
         node.log.info("became leader last=%d peers=%d", node.state.log.last.index, len(self._peers.by_id))
-        # §8: commits what earlier terms left
+        # Committing a no-op of this term also commits the entries left by earlier terms (§8).
         return self._appending.append([self._appending.first_entry()], [None])
 
     def _serve(self) -> Next:
@@ -140,12 +138,12 @@ class Leader:
                     transition = self._on_rpc(event)
                 case PeerHeard():
                     self._reads.look()
-                    self._transfers.go_on()  # it may have waited for voters that are free
+                    self._transfers.go_on()  # it may be waiting for voters to release their lease grants
                     self._changes.peer_responded()
                 case ForeignLogFound(session=session):
                     self._on_foreign(session)
                 case HigherTermSeen(session=session) if session.alive and not self._peers.is_leaving(session):
-                    node.log.info("stepping down: peer=%s is in term=%d", session.peer.id, event.term)
+                    node.log.info("stepping down: peer=%s has a higher term=%d", session.peer.id, event.term)
                     transition = self._adopt(event.term)
                 case LeaderRequest():
                     self._on_request(event)
@@ -153,11 +151,11 @@ class Leader:
                 case AddressLookedAt():
                     self._changes.looked(event)
                 case DoubleLookedFor() if self._doubles.has_one(event):
-                    node.log.warning("stepping down: another server has our id")
+                    node.log.warning("stepping down: another server has the same ID")
                     transition = Next(RoleName.FOLLOWER)
                 case TransferAnswered():
                     self._transfers.on_answer(event)
-                    self._changes.go_on()  # one may have waited for the end of the transfer
+                    self._changes.go_on()  # a change may have been waiting for the transfer to end
                 case ReadIndexAsked():
                     self._reads.read(event.answer, self._may_read())
                 case RestoreAsked():
@@ -170,9 +168,11 @@ class Leader:
                 case RestoreEnded():
                     self._restore.gave_up(event)
                 case CampaignRequested():
-                    node.notifier.resolve(event.future)  # it leads already
+                    node.notifier.resolve(event.future)  # already the leader
                 case BootstrapRequested():
-                    refuse_bootstrap(node, event, f"{node.id} is the leader: it has a cluster already")
+                    refuse_bootstrap(
+                        node, event, f"cannot bootstrap {node.id}: it is the leader of an existing cluster"
+                    )
                 case ConfigReloaded():
                     wake_at = self._lease.check_at = node.runtime.now()
                 case NodeFailed():
@@ -180,7 +180,7 @@ class Leader:
                 case StopRequested():
                     return Next(RoleName.STOP)
                 case HigherTermSeen() | VoteReceived() | StandingHeard() | DoubleLookedFor():
-                    pass  # of an ended session or an earlier role
+                    pass  # left over from a stopped peer or an earlier role
         return transition or self._departure or Next(RoleName.FOLLOWER)
 
     def _on_request(self, request: LeaderRequest) -> None:
@@ -216,39 +216,39 @@ class Leader:
         soonest = min(self._transfers.wake_at, self._restore.wake_at, self._changes.wake_at())
         return min([self._lease.check_at, self._callers.ends_at, soonest, *self._peers.wake_at()])
 
-    # -- what is heard of peers --------------------------------------------------------------
+    # -- responses from peers --
 
     def _on_matched(self, event: PeerMatched) -> None:
         session = event.session
         if not session.alive or session.leadership is not self._leadership:
             return
-        if session.is_foreign and event.index:  # before the first entry all logs agree
+        if session.is_foreign and event.index:  # a match at index 0 proves nothing: it holds for any log
             session.is_foreign = False
             self._node.problems.has_another_log(session.peer.id, None)
-            self._node.log.info("peer=%s has this cluster's log now", session.peer.id)
+            self._node.log.info("peer=%s no longer has a foreign log", session.peer.id)
         if event.took is not None:
             self._node.metrics.replication_seconds.add(event.took)
         if event.index > session.match_index:
             session.match_index = event.index
-            if event.index > self._node.state.commit_index:  # else it changes no majority
+            if event.index > self._node.state.commit_index:  # otherwise the commit index cannot advance
                 self._commits.advance()
             self._transfers.go_on()
             self._changes.go_on()
         self._reads.look()
 
     def _on_foreign(self, session: Session) -> None:
-        """A peer's log is not ours: say so, once, and to who wanted to add it."""
+        """Record that a peer has a foreign log, log it once, and fail a pending request to add that peer."""
         if session.is_foreign or not session.alive or session.leadership is not self._leadership:
             return
         session.is_foreign = True
-        session.match_index = 0  # what it acknowledged before is not there any more
+        session.match_index = 0  # the entries that it acknowledged earlier are gone
         self._node.metrics.foreign_logs_total += 1
         text = f"{describe_foreign(session.peer, self._node.id)}. {ADVICE}"
         self._node.problems.has_another_log(session.peer.id, text)
         self._node.log.error("%s", text)
         self._changes.go_on()
 
-    # -- staying or going ----------------------------------------------------------------------
+    # -- RPCs and stepping down --
 
     def _on_rpc(self, rpc: IncomingRpc) -> Next | None:
         node, request = self._node, rpc.request
@@ -259,17 +259,17 @@ class Leader:
                 rpc.respond(refusal)
                 return None
             if term == self._leadership.term:
-                node.log.error("another leader of our own term: id=%s", request.header.id)
+                node.log.error("found another leader in the same term: id=%s", request.header.id)
             return Next(RoleName.FOLLOWER, carry=rpc)
         if isinstance(request, TimeoutNowRequest):
-            rpc.respond(TransportError(f"{node.id} leads: nobody but itself could tell it to stand"))
+            rpc.respond(TransportError(f"{node.id} rejected TimeoutNow: it is the leader"))
             return None
         if isinstance(request, ReadIndexRequest):
             self._reads.read(_answer_read(node, rpc, self._leadership.term), self._may_read())
             return None
         answer(node, rpc)
         if node.state.ballot.term > self._leadership.term:
-            node.log.info("stepping down: a vote was asked for in a later term")
+            node.log.info("stepping down: received a vote request with a higher term")
             return Next(RoleName.FOLLOWER)
         return None
 
@@ -281,10 +281,14 @@ class Leader:
     def _may_read(self) -> bool:
         return self._node.state.commit_index >= self._commits.first_of_term and not self._restore.hides_state
 
-    # -- members ---------------------------------------------------------------------------------
+    # -- callbacks for membership changes and user restores --
 
     def can_change(self) -> bool:
-        """Source: dissertation §4.1, and its erratum: not before an own-term entry is committed."""
+        """Return whether a membership change may be appended now.
+
+        The previous change must be committed (dissertation §4.1), and so must an entry of this term (the
+        erratum to §4.1).
+        """
         return (
             self.is_settled()
             and not self._transfers.is_active
@@ -306,14 +310,14 @@ class Leader:
             self._reads.own_term_committed()
 
     def stand_on_snapshot(self, written: RestoreWritten, lost: Callable[[], RaftError]) -> None:
-        """Give up the log for a snapshot from outside.
+        """Replace the log with the snapshot of a user restore, and append the no-op that commits it.
 
         Raises:
-            StorageError: as ``_append``.
-
+            StorageError: If a write failed. See ``Appender.append``.
         """
         node, meta = self._node, written.meta
-        # First: what is on its way to a peer must not be sent with the new commit index.
+        # Stop the replicators first. Otherwise one could send entries of the old log with the new commit
+        # index.
         former = self._peers.end_all()
         self._peers.by_id.clear()
         node.notifier.fail(self._commits.give_up(), lost)
@@ -327,10 +331,10 @@ class Leader:
         self._departure = self._departure or transition
 
     def append_configuration(self, configuration: Configuration, future: RaftFuture[None]) -> None:
-        """Append ``configuration``, which is in force from here on.
+        """Append ``configuration``, which takes effect immediately.
 
         Raises:
-            StorageError: as ``_append``.
+            StorageError: If the write failed. See ``Appender.append``.
         """
         state = self._node.state
         before = state.configurations
@@ -345,18 +349,18 @@ class Leader:
         self._departure = self._departure or transition
 
     def configuration_committed(self) -> None:
-        """Let go of those that are no members any more; we may be one of them."""
+        """Stop replicating to removed servers, and step down if this server is no longer a voter."""
         node = self._node
         self._peers.end_strangers(self._changes.is_preparing)
         if node.state.is_voter:
             return
         removed = node.state.configuration.find(node.id) is None
-        node.log.warning("stepping down: this server is %s", "removed" if removed else "no voter any more")
+        node.log.warning("stepping down: this server was %s", "removed" if removed else "demoted")
         stop = removed and node.config.shutdown_on_remove
         self._departure = Next(RoleName.STOP if stop else RoleName.FOLLOWER, drain=stop)
 
     def _end(self) -> None:
-        """End every session before anything else can happen, then fail what is in flight."""
+        """Stop replication to every peer before any other state changes, then fail the pending futures."""
         node = self._node
         self._leadership.alive = False
         node.leadership = None
@@ -371,17 +375,21 @@ class Leader:
         failure = self._failure
 
         def lost() -> LeadershipLostError:
-            why = "" if failure is None else f". It stopped by itself: {str(failure) or repr(failure)}"
+            why = (
+                ""
+                if failure is None
+                else f". The server stopped after a fatal error: {str(failure) or repr(failure)}"
+            )
             error = LeadershipLostError(
-                f"{node.id} stopped leading term {self._leadership.term} before the command was committed: it may "
-                f"still be applied by a later leader. Read the state before sending it again{why}"
+                f"{node.id} lost leadership in term {self._leadership.term} before the command was "
+                f"committed; a later leader may still apply it. Read the state before retrying{why}"
             )
             error.__cause__ = failure
             return error
 
         node.notifier.fail(futures, lost)
         node.state.leader = None
-        node.state.last_contact = node.runtime.measured()  # for status() only: no leader is known
+        node.state.last_contact = node.runtime.measured()  # only for status(); no leader is known
         node.log.info("leadership ended in_flight=%d", len(futures))
 
     def _not_leading(self) -> NotLeaderError | RaftShutdownError:
@@ -391,11 +399,11 @@ class Leader:
 
 
 def _restoring() -> ConfigError:
-    return ConfigError("a snapshot from outside is being restored: wait for its end")
+    return ConfigError("a user restore is in progress; wait for it to finish")
 
 
 def _finish_with(node: NodeContext, future: RaftFuture[None]) -> Callable[[int | RaftError], None]:
-    """How a question without a number finishes its future."""
+    """Return a read index callback that completes ``future`` and discards the index."""
 
     def finish(result: int | RaftError) -> None:
         if isinstance(result, RaftError):
@@ -407,7 +415,7 @@ def _finish_with(node: NodeContext, future: RaftFuture[None]) -> Callable[[int |
 
 
 def _answer_read(node: NodeContext, rpc: IncomingRpc, term: int) -> Callable[[int | RaftError], None]:
-    """How the question of another server for our read index is answered."""
+    """Return a read index callback that responds to another server's ReadIndex request."""
 
     def answer_rpc(result: int | RaftError) -> None:
         if isinstance(result, RaftError):

@@ -1,7 +1,7 @@
-"""The leader's changes of membership: one at a time, each after the one before is committed.
+"""Membership changes on the leader. Each change starts only after the previous one is committed.
 
-Main thread only.  A server that is to vote is first brought up to date, in rounds, so that
-the cluster never has to wait for it to commit anything (dissertation §4.2.1).
+Main thread only. A new voter first catches up in rounds as a non-voter, so that adding it does not stall
+commits (dissertation §4.2.1).
 """
 
 from __future__ import annotations
@@ -24,27 +24,27 @@ from .peers import Peers, look_before_moving
 from .quorum_probe import QuorumProbe
 
 _UNREACHABLE_AFTER = 10
-"""Election timeouts without a word after which a server that is to vote is given up."""
+"""Election timeouts without a response after which the leader gives up on adding a voter."""
 
 
 class ChangingLeader(Protocol):
-    """What a change needs of the leader."""
+    """The part of the leader that ``MembershipChanges`` calls."""
 
     def can_change(self) -> bool:
-        """Whether the configuration in force is committed, and an entry of this term (§4.1)."""
+        """Return whether the current configuration and an entry of this term are both committed (§4.1)."""
 
     def append_configuration(self, configuration: Configuration, future: RaftFuture[Any]) -> None: ...
 
 
 class _CatchingUp(NamedTuple):
     request: MembershipRequested
-    round: int  # 0: it may lag, but what it answers is awaited
-    target: int  # our last index when the round began
+    round: int  # 0: the server need not catch up, but the leader waits for its first response
+    target: int  # the leader's last index at the start of the round
     began: float
 
 
 class MembershipChanges:
-    """Those that wait, and the one that is being prepared."""
+    """The queue of membership changes, and the change that is being prepared."""
 
     def __init__(self, node: NodeContext, peers: Peers, leader: ChangingLeader) -> None:
         self._node = node
@@ -52,19 +52,19 @@ class MembershipChanges:
         self._leader = leader
         self._waiting: deque[MembershipRequested] = deque()
         self._catching_up: _CatchingUp | None = None
-        self._looking: MembershipRequested | None = None  # somebody asks who is at its address
+        self._looking: MembershipRequested | None = None  # its new address is being checked
         self._looked: MembershipRequested | None = None
         self._probe: QuorumProbe | None = None
         self._is_going_on = False
 
     def add(self, request: MembershipRequested) -> None:
-        """Let ``request`` wait for its turn, which may be now."""
+        """Queue ``request``, and start it immediately if possible."""
         self._waiting.append(request)
         self.go_on()
 
     @property
     def is_waiting(self) -> bool:
-        """Whether anybody waits."""
+        """Whether any change is queued."""
         return bool(self._waiting)
 
     @property
@@ -72,13 +72,13 @@ class MembershipChanges:
         return self._catching_up is not None or self._looking is not None or self._probe is not None
 
     def is_preparing(self, server_id: str) -> bool:
-        """Whether that server is being brought up to date."""
+        """Return whether the server is catching up before it is added."""
         return self._catching_up is not None and self._catching_up.request.change.id == server_id
 
     def go_on(self) -> None:
-        """Do what has become possible."""
+        """Advance the change that is being prepared, and start queued changes if possible."""
         if self._is_going_on:
-            return  # a commit made by this very loop, which looks again anyway
+            return  # reentered through a commit made by the loop below, which checks again
         self._is_going_on = True
         try:
             if self._catching_up is not None:
@@ -96,7 +96,7 @@ class MembershipChanges:
             self.go_on()
 
     def wake_at(self) -> float:
-        """When to call ``expire`` at the latest."""
+        """Return the latest time at which ``expire`` must be called."""
         requests = [*self._waiting]
         soonest = inf if self._probe is None else self._probe.wake_at
         if self._catching_up is not None:
@@ -106,18 +106,18 @@ class MembershipChanges:
         return min([soonest, *(r.deadline for r in requests if r.deadline is not None)])
 
     def expire(self) -> None:
-        """Give up what has waited for too long, and go on with the rest."""
+        """Fail the changes that have timed out, and advance the others."""
         now = self._node.runtime.now()
         late = [r for r in self._waiting if r.deadline is not None and r.deadline <= now]
         for request in late:
             self._waiting.remove(request)
-            self._fail(request, f"{request.change} waited in vain for its turn behind another change")
+            self._fail(request, f"{request.change} timed out while waiting for another membership change")
         if self._catching_up is not None:
             self._expire_catching_up(self._catching_up, now)
-        self.go_on()  # a transfer may have been given up, too
+        self.go_on()  # a leadership transfer may have timed out as well
 
     def end(self, make_error: Callable[[], RaftError]) -> None:
-        """The leadership ends: none of these is in the log."""
+        """Fail all pending changes because leadership has ended. None of them has been appended."""
         requests = [*self._waiting]
         if self._catching_up is not None:
             requests.append(self._catching_up.request)
@@ -130,7 +130,7 @@ class MembershipChanges:
         self._node.notifier.fail([request.future for request in requests], make_error)
 
     def looked(self, event: AddressLookedAt) -> None:
-        """It is known who is where a member is to be looked for."""
+        """Handle the result of checking a member's new address."""
         if event.request is not self._looking:
             return
         self._looking = None
@@ -141,7 +141,7 @@ class MembershipChanges:
             self._waiting.appendleft(event.request)
         self.go_on()
 
-    # -- inside ------------------------------------------------------------------------------
+    # -- internals --
 
     def _expire_catching_up(self, current: _CatchingUp, now: float) -> None:
         deadline = current.request.deadline
@@ -154,17 +154,18 @@ class MembershipChanges:
             why = self._node.problems.why_missing(current.request.change.id)
             self._give_up(
                 current,
-                "it did not catch up in the time that the caller gave it" + (f": {why}" if why else ""),
+                "it did not catch up before the timeout" + (f": {why}" if why else ""),
             )
         elif now - max(heard, current.began) > _UNREACHABLE_AFTER * self._node.config.election_timeout:
-            why = self._node.problems.why_missing(current.request.change.id) or "it does not answer"
+            why = self._node.problems.why_missing(current.request.change.id) or "no response"
             self._give_up(
                 current,
-                f"nothing could be sent to it: {why}. Is it running, and is that its address?",
+                f"it is unreachable: {why}. Check that it is running and that the address is correct",
             )
 
     def _begin(self, request: MembershipRequested) -> None:
-        self._node.in_hand = request  # it is in no list now; whatever goes wrong, it is answered
+        # The request is in no queue now. Record it so that its future is failed if the main thread raises.
+        self._node.in_hand = request
         configurations = self._node.state.configurations
         change = request.change
         try:
@@ -177,7 +178,7 @@ class MembershipChanges:
             return
         if change.kind is Change.ADD_VOTER and self._must_catch_up(change.id):
             self._peers.begin_catching_up(Server(change.id, change.address, Suffrage.NONVOTER))
-            self._node.log.info("bringing a new voter up to date peer=%s", change.id)
+            self._node.log.info("catching up a new voter peer=%s", change.id)
             self._begin_round(request, 1)
         elif change.kind in (Change.ADD_VOTER, Change.ADD_NONVOTER) and self._is_stranger(change):
             self._peers.begin_catching_up(Server(change.id, change.address, Suffrage.NONVOTER))
@@ -192,7 +193,7 @@ class MembershipChanges:
         outcome = probe.poll()
         if outcome is False:
             return
-        self._node.in_hand = probe.request  # as in _begin
+        self._node.in_hand = probe.request  # see _start
         self._probe = None
         self._peers.stop_probe()
         if outcome is not True:
@@ -203,20 +204,20 @@ class MembershipChanges:
             self._waiting.appendleft(probe.request)
 
     def _is_stranger(self, change: MembershipChange) -> bool:
-        """Whether nobody has looked yet at the log that the server brings."""
+        """Return whether the server is not a member yet, which means that its log has not been checked."""
         return self._node.state.configuration.find(change.id) is None
 
     def _look(self, request: MembershipRequested, member: Server | None) -> bool:
-        """Whether a member gets another address, so that it is asked first who is there."""
+        """If ``request`` changes a member's address, start checking the new address and return True."""
         node, change = self._node, request.change
         if member is None or not change.address or change.address == member.address:
             return False
 
-        def look() -> None:
+        def run() -> None:
             node.inbox.put(AddressLookedAt(request, look_before_moving(node, member, change.address)))
 
         self._looking = request
-        node.spawn(f"look-{change.id}", look)
+        node.spawn(f"look-{change.id}", run)
         return True
 
     def _must_catch_up(self, server_id: str) -> bool:
@@ -229,7 +230,10 @@ class MembershipChanges:
         self._look_at_round(self._catching_up)
 
     def _look_at_round(self, current: _CatchingUp) -> None:
-        """Source: dissertation §4.2.1: a round shorter than an election timeout is good enough."""
+        """Append the change, start another catch-up round, or give up, depending on the server's progress.
+
+        The server has caught up once it completes a round within an election timeout (dissertation §4.2.1).
+        """
         node = self._node
         session = self._peers.session_of(current.request.change.id)
         if session is None or not self._leader.can_change():
@@ -246,7 +250,7 @@ class MembershipChanges:
         if node.runtime.now() - current.began < node.config.election_timeout:
             self._begin_change(current)
         elif current.round >= node.config.catch_up_rounds:
-            self._give_up(current, f"after {current.round} rounds it is still too far behind")
+            self._give_up(current, f"it is still too far behind after {current.round} rounds")
         else:
             self._begin_round(current.request, current.round + 1)
 
@@ -257,7 +261,7 @@ class MembershipChanges:
             None if current.round else self._node.problems.stranger_at(Server(change.id, change.address))
         )
         if stranger is not None:
-            self._fail(current.request, f"{change} is refused: {stranger}. Nothing has changed")
+            self._fail(current.request, f"{change} was rejected: {stranger}. Nothing was changed")
             self._let_go()
             return
         self._append(current.request)
@@ -269,7 +273,7 @@ class MembershipChanges:
         except ConfigError as error:
             self._node.notifier.fail_one(request.future, error)
             return
-        self._node.in_hand = request  # as in _begin
+        self._node.in_hand = request  # see _start
         self._leader.append_configuration(after, request.future)
 
     def _give_up(self, current: _CatchingUp, why: str) -> None:
@@ -278,8 +282,8 @@ class MembershipChanges:
         holds = session.match_index if session is not None else 0
         self._fail(
             current.request,
-            f"{current.request.change} is refused, because a voter that lags makes the cluster wait: {why} (it holds "
-            f"entries up to {holds} of {self._node.state.log.last.index}). Nothing has changed",
+            f"{current.request.change} was rejected because a lagging voter would delay commits: {why} (it "
+            f"has entries up to {holds} of {self._node.state.log.last.index}). Nothing was changed",
         )
         self._let_go()
 
@@ -287,14 +291,14 @@ class MembershipChanges:
         self._catching_up = None
         why = describe_foreign(session.peer, self._node.id)
         error = ForeignLogError(
-            f"{current.request.change} is refused: {why}, and the members are as before. {ADVICE}"
+            f"{current.request.change} was rejected: {why}. The membership was not changed. {ADVICE}"
         )
         self._node.notifier.fail_one(current.request.future, error)
         self._let_go()
 
     def _let_go(self) -> None:
         self._peers.end_strangers(self.is_preparing)
-        self._peers.follow_configuration()  # a member may have been looked for elsewhere
+        self._peers.follow_configuration()  # catch-up may have used a different address for a member
 
     def _fail(self, request: MembershipRequested, text: str) -> None:
         self._node.log.warning("%s", text)

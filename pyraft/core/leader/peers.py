@@ -1,11 +1,9 @@
-"""Whom a leader replicates to: a session and two threads for each, and a last word for those that are removed.
+"""The peers that the leader replicates to, and the checks on their addresses.
 
-Main thread only.
+Each peer has a ``PeerReplication``, a replicator thread and a heartbeat thread. A removed peer keeps them for
+one more election timeout, so that it can learn of its removal.
 
-Before a member is looked for at another address: who is there?
-
-An id or an address with a slip in it would send a member's entries to another machine, and an empty
-machine under a voter's id could vote a second time.
+Main thread only, unless a function says otherwise.
 """
 
 from __future__ import annotations
@@ -35,21 +33,21 @@ class Peer(NamedTuple):
     heartbeat: Heartbeat
 
     def end(self) -> None:
-        """Nothing may be sent or counted any more; the threads go."""
+        """Stop the peer's threads. From now on nothing is sent to the peer, and its responses are ignored."""
         self.session.end()
         self.replicator.stop()
         self.heartbeat.stop()
 
 
 class Leaving(NamedTuple):
-    """A peer that was removed and may not know yet."""
+    """A removed peer that may not have learned of its removal yet."""
 
     peer: Peer
     until: float
 
 
 class Peers:
-    """Those of one leadership, and those that are leaving."""
+    """The peers of one term of leadership, including recently removed ones."""
 
     def __init__(self, node: NodeContext, leadership: Leadership) -> None:
         self._node = node
@@ -57,7 +55,7 @@ class Peers:
         self.by_id: dict[str, Peer] = {}
         self._leaving: dict[str, Leaving] = {}
 
-    # -- who there is ----------------------------------------------------------------------------
+    # -- queries --
 
     def session_of(self, server_id: str) -> Session | None:
         peer = self.by_id.get(server_id)
@@ -68,7 +66,7 @@ class Peers:
         return 0 if session is None else session.match_index
 
     def is_heard(self, server_id: str) -> bool:
-        """Whether the peer has answered lately."""
+        """Return whether the peer has responded within ``leader_lease_timeout``."""
         session = self.session_of(server_id)
         return (
             session is not None
@@ -76,7 +74,10 @@ class Peers:
         )
 
     def contacts(self) -> list[float]:
-        """For every voter, when the latest request was sent that it answered; ourselves: always."""
+        """Return, for each voter, the send time of the latest request that it responded to.
+
+        The value for the leader itself is infinity.
+        """
         contacts = []
         for voter in self._node.state.configuration.voters:
             if voter.id == self._node.id:
@@ -97,16 +98,16 @@ class Peers:
 
     def start_probe(self, now: float) -> None:
         """Send heartbeats, and wake the main thread for each response to a request sent after ``now``."""
-        self._leadership.probed_at = now  # before the heartbeats: their threads read it
+        self._leadership.probed_at = now  # set before the heartbeat threads wake, because they read it
         self.beat_now()
 
     def stop_probe(self) -> None:
         self._leadership.probed_at = inf
 
-    # -- coming and going --------------------------------------------------------------------------
+    # -- adding and removing peers --
 
     def follow_configuration(self) -> None:
-        """Replicate to every member, at its present address."""
+        """Ensure that the leader replicates to every member at its current address."""
         for server in self._node.state.configuration.servers:
             if server.id == self._node.id:
                 continue
@@ -117,7 +118,7 @@ class Peers:
             if known is None:
                 self.start(server)
             elif known.session.peer.address != server.address:
-                # Perhaps another machine: nothing that the old one said may count.
+                # The new address may be a different machine, so discard what the old one acknowledged.
                 contact = known.session.contact
                 known.end()
                 self.start(server)
@@ -143,30 +144,31 @@ class Peers:
             self._publish_sessions()
             note_address(self._node, peer.session.peer, peer.session.peer.address)
             self._node.notifier.observe(PeerObservation(peer.session.peer, removed=True))
-            # It had better hear that its removal is committed, or it will go on asking for votes.
+            # Keep replicating for a while. A server that does not learn that its removal is committed keeps
+            # requesting votes.
             until = self._node.runtime.now() + self._node.config.election_timeout
             peer.session.is_leaving = True
             self._leaving[id] = Leaving(peer, until)
 
     def expire(self, now: float) -> None:
-        """Let go of those that have had the time to hear of their removal."""
+        """Stop the removed peers that have had enough time to learn of their removal."""
         for id, leaving in list(self._leaving.items()):
             if leaving.until <= now:
                 self._leaving.pop(id).peer.end()
 
     def wake_at(self) -> list[float]:
-        """When ``expire`` has something to do."""
+        """Return the times at which ``expire`` must be called."""
         return [leaving.until for leaving in self._leaving.values()]
 
     def end_all(self) -> list[Peer]:
-        """End every session; return those of members, which are still listed."""
+        """Stop all peers, and return those that are members. They remain in ``by_id``."""
         for peer in self.all():
             peer.end()
         self._leaving.clear()
         return list(self.by_id.values())
 
     def all(self) -> list[Peer]:
-        """Members and those that are leaving."""
+        """Return all peers, including recently removed ones."""
         return [*self.by_id.values(), *(leaving.peer for leaving in self._leaving.values())]
 
     def _publish_sessions(self) -> None:
@@ -174,9 +176,10 @@ class Peers:
 
     def start(self, server: Server) -> None:
         node, state = self._node, self._node.state
-        # From what is known to be committed: whoever may lead holds that, so a peer that has just come and
-        # is asked for it votes for them all (rules/membership.py). Asked for the end of the log it would wait
-        # for what this server alone may have. (The first entry of all is everybody's.)
+        # Probe from the commit index rather than from the end of the log. A peer with an empty disk takes the
+        # probed position as its catch-up target (see rules/membership.py). Every possible leader has the
+        # committed entries, so the peer can then vote for any of them, whereas the end of the log may exist
+        # only on this server. Index 1, the bootstrap entry, is the same on all servers.
         committed = max(state.commit_index, state.configurations.committed_index, 1)
         session = Session(server, self._leadership, node.runtime.now(), committed + 1)
         known = LogPosition(state.log.term_at(state.commit_index) or 0, state.commit_index)
@@ -205,7 +208,7 @@ class Peers:
             note_promises=partial(self._note_promises, server),
         )
         note_address(node, server, server.address)
-        node.problems.has_another_log(server.id, None)  # until it refuses ours
+        node.problems.has_another_log(server.id, None)  # until the peer rejects this leader's log
         self.by_id[server.id] = Peer(session, replicator, heartbeat)
         self._publish_sessions()
         node.notifier.observe(PeerObservation(server))
@@ -213,21 +216,23 @@ class Peers:
         node.spawn(f"beat-{server.id}", heartbeat.run)
 
     def _note_promises(self, peer: Server, has_some: bool) -> None:
-        """Say so if ``peer`` makes none, which leases rest on.  On its thread."""
+        """Record or clear the problem that ``peer`` does not grant read leases. Runs on its heartbeat thread."""
         text = None
         if not has_some and self._node.state.configuration.is_voter(peer.id):
             text = (
-                f"{shown(peer.id)} promises nothing, so it does not count for lease_reads, which is on here: it is off "
-                f"there, or that is an older version or a Go server"
+                f"{shown(peer.id)} does not grant read leases, so it does not count toward the quorum for "
+                "lease_reads. Either lease_reads is disabled on that server, or it runs an older version "
+                "or hashicorp/raft"
             )
-        self._node.problems.note(f"promises of {peer.id}", text)
+        self._node.problems.note(f"lease grants of {peer.id}", text)
 
     def _tell_loss(self, server: Server, had: int, has: int) -> None:
-        """Of entries that ``server`` had acknowledged; on its replicator's thread."""
+        """Warn that ``server`` has lost entries that it acknowledged. Runs on its replicator thread."""
         self._node.log.warning(
-            "%s at %s has lost entries that it had acknowledged: it had them up to %d, and has them up to %d, as when "
-            "its directory is put back from an older copy. It gets them again from here, but its votes may be lost, "
-            "too: remove it, and add it again with an empty directory. Never put back a copy of one member",
+            "%s at %s has lost entries that it acknowledged: its log reached index %d and now ends at %d. "
+            "Its data directory may have been restored from an older copy. The entries will be replicated "
+            "again, but it may also have forgotten its votes: remove it, then add it again with an empty "
+            "directory. Never restore a single member from a copy",
             shown(server.id),
             shown(server.address),
             had,
@@ -235,7 +240,7 @@ class Peers:
         )
 
     def _note(self, peer: Server, tried: str, error: RaftError | None) -> None:
-        """Remember what came of trying to reach ``peer``.  On its threads."""
+        """Record the result of an attempt to reach ``peer``. Runs on the peer's threads."""
         if error is None:
             self._node.problems.reached(peer.id, tried)
         elif self._leadership.alive:
@@ -243,20 +248,23 @@ class Peers:
 
 
 def look_before_moving(node: NodeContext, member: Server, address: str) -> ConfigError | None:
-    """Ask who is at ``address``; the error to refuse the change with, if it cannot be meant.
+    """Check which server is at a member's new address, and return an error to reject the change.
 
-    That nobody answers is no reason: the server may be moved afterwards.  On a thread of its own.
+    A typo in the ID or address would send the member's entries to the wrong machine, and a server with an
+    empty disk under a voter's ID could vote twice in one term. An address that does not respond is accepted,
+    because the server may be moved there afterward.
+
+    Blocks, so it runs on a separate thread.
     """
-    patience = (
-        node.config.leader_lease_timeout / 2
-    )  # a leader that is cut off appends the change while it leads
+    # Short enough that a partitioned leader still appends the change before it steps down.
+    patience = node.config.leader_lease_timeout / 2
     try:
         with transport_errors(node.transport):
             answer = node.transport.call(Server(member.id, address), StandingRequest(node.header), patience)
     except RaftError as error:
         node.log.warning(
-            "the cluster had %r at %r and looks for it at %r from now on, where nobody has said who it is (%s): start "
-            "it there, or call %s to take that back",
+            "changing the address of %r from %r to %r, but failed to identify a server at the new address: "
+            "%s. Start it there, or call %s to undo the change",
             member.id,
             member.address,
             address,
@@ -268,18 +276,21 @@ def look_before_moving(node: NodeContext, member: Server, address: str) -> Confi
     if why is None:
         return None
     return ConfigError(
-        f"{call_to_move(member, address)} is refused: {member.id!r} is a member, at {member.address!r}, and {why}. "
-        f"Nothing has changed"
+        f"{call_to_move(member, address)} was rejected: {member.id!r} is a member at {member.address!r}, "
+        f"and {why}. Nothing was changed"
     )
 
 
 def note_address(node: NodeContext, peer: Server, own: str) -> None:
-    """``peer`` says that it is reached at ``own``: a problem, if the cluster has it elsewhere.  Any thread."""
+    """Record a problem if the address that ``peer`` advertises differs from its configured address.
+
+    Clears the problem if they match. May be called from any thread.
+    """
     text = None
     if own != peer.address:
         text = (
-            f"{shown(peer.id)} answers at {shown(peer.address)}, where the cluster has it, and gives {shown(own)} as "
-            f"its own address, to which it sends others: start it with advertise={peer.address!r}, or call "
+            f"{shown(peer.id)} responds at its configured address {shown(peer.address)} but advertises "
+            f"{shown(own)}, and redirects others there. Start it with advertise={peer.address!r}, or call "
             f"{call_to_move(peer, own)} on the leader"
         )
     node.problems.note(f"address of {peer.id}", text)
@@ -289,23 +300,24 @@ def _why_not(node: NodeContext, member: Server, address: str, answer: Response) 
     found = answer.header
     if found.id not in ("", member.id):
         return (
-            f"{found.id!r} answers at {address!r}. To add that one call add_voter({found.id!r}, {address!r}), or "
-            f"correct the address"
+            f"the server at {address!r} is {found.id!r}. To add that server, call add_voter({found.id!r}, "
+            f"{address!r}); otherwise correct the address"
         )
     if member.id == node.id:
         is_this_server = found.addr in ("", node.header.addr)
         return (
             None
             if is_this_server
-            else f"leads here; what runs at {address!r} has its id as well. Stop that one"
+            else f"it is the current leader; the server at {address!r} has the same ID. Stop that server"
         )
-    # One that was started with bootstrap= asks the others before it votes, and has a term then.
+    # A server started with bootstrap= is safe: it runs discovery before it votes, and has a term afterward.
     is_blank = isinstance(answer, StandingResponse) and not (
         answer.last_log or answer.term or answer.first_members.servers
     )
     if is_blank and member.suffrage is Suffrage.VOTER:
         return (
-            f"the server at {address!r} has an empty disk: it would vote without knowing what {member.id!r} has "
-            f"promised. Call remove_server({member.id!r}) first, and then {call_to_move(member, address)}"
+            f"the server at {address!r} has an empty disk: it would vote without knowing the earlier votes "
+            f"and entries of {member.id!r}. Call remove_server({member.id!r}) first, and then "
+            f"{call_to_move(member, address)}"
         )
     return None

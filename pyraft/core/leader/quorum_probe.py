@@ -1,10 +1,10 @@
-"""Find out whether a quorum of the remaining voters is reachable before the leader removes or demotes a voter.
+"""A check that a quorum of the remaining voters is reachable before the leader removes or demotes a voter.
 
-A configuration takes effect as soon as it is appended (dissertation §4.1).  If its reachable voters are not a quorum,
-the leader steps down and no server can be elected to undo the change.
+A configuration takes effect as soon as it is appended (dissertation §4.1). If its reachable voters are not a
+quorum, the leader steps down and no server can be elected to undo the change.
 
-Only a response to a request sent after the probe started counts.  The last contact is not enough: a voter may have
-died since, and a new leader starts with a fresh contact time for every peer, including dead ones.
+Only a response to a request sent after the probe started counts. The last contact time is not enough: a voter
+may have died since, and a new leader starts with a fresh contact time for every peer, including dead ones.
 
 Main thread only.
 """
@@ -26,13 +26,13 @@ class QuorumProbe:
     """A round of heartbeats on behalf of one membership change.
 
     Attributes:
-        wake_at: when the next silent voter will count as unreachable.
+        wake_at: When the next silent voter will count as unreachable.
     """
 
     def __init__(
         self, node: NodeContext, peers: Peers, request: MembershipRequested, after: Configuration
     ) -> None:
-        """Send the heartbeats.  ``after`` is the configuration that ``request`` would append."""
+        """Send the heartbeats. ``after`` is the configuration that ``request`` would append."""
         self.request = request
         self.wake_at = inf
         self._node = node
@@ -48,7 +48,8 @@ class QuorumProbe:
         if is_elected(self._after, responded):
             return True
         now, change = self._node.runtime.now(), self.request.change
-        # A voter that has been down for long may have just restarted, so it normally gets the full timeout too.
+        # A voter that has been down for a long time may have just restarted, so it normally gets the full
+        # timeout too.
         earliest = -inf if change.fail_fast else self._started_at
         deadlines = {
             id: max(contact, earliest) + self._node.config.election_timeout

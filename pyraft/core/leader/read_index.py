@@ -1,7 +1,7 @@
-"""Proof that this server still leads: a majority of the voters that answered *after* the question.
+"""ReadIndex: confirm leadership with a quorum of responses to requests sent *after* the read arrived.
 
-Main thread only.  Everybody who asks while a round is on its way shares the next one.  Under a lease (leases.py)
-nobody has to be asked.
+Main thread only. Reads that arrive while a heartbeat round is in flight share the next round. While the
+leader holds a read lease (see ``read_lease.py``), no round is needed.
 
 Source: dissertation §6.4.
 """
@@ -28,7 +28,7 @@ class _Asked(NamedTuple):
 
 
 class ReadRounds:
-    """Who waits for the proof."""
+    """The reads and ``verify_leader`` calls that are waiting for a quorum to confirm leadership."""
 
     def __init__(
         self,
@@ -37,29 +37,29 @@ class ReadRounds:
         contacts: Callable[[], list[float]],
         beat_now: Callable[[], None],
     ) -> None:
-        """Prepare.
+        """Initialize the rounds.
 
         Args:
-            contacts: for every voter, when the latest request was sent that it answered.
-            beat_now: let every heartbeat thread send one at once.
+            contacts: Returns, for each voter, the send time of the latest request that it responded to.
+            beat_now: Makes every heartbeat thread send a heartbeat immediately.
         """
         self._node = node
         self._leadership = leadership
         self._contacts = contacts
         self._beat_now = beat_now
-        self._early: list[Answer] = []  # reads that came before our own-term commit
+        self._early: list[Answer] = []  # reads received before an entry of this term was committed
         self._asked: list[_Asked] = []
 
     def verify(self, answer: Answer) -> None:
-        """Answer once a majority has confirmed this leadership; the number says nothing."""
+        """Invoke the callback once a quorum has confirmed leadership. Its index is not a read index."""
         self._ask([answer])
 
     def read(self, answer: Answer, may_read: bool) -> None:
-        """Answer with the read index.
+        """Invoke the callback with the read index once a quorum has confirmed leadership.
 
         Args:
-            may_read: whether an entry of our own term is committed.  Before that our commit
-                index may be behind what an earlier leader acknowledged (§6.4, step 1).
+            may_read: Whether an entry of this term is committed. Until then the read is deferred, because the
+                commit index may be lower than an index that an earlier leader acknowledged (§6.4, step 1).
         """
         if may_read:
             self._ask([answer])
@@ -67,18 +67,19 @@ class ReadRounds:
             self._early.append(answer)
 
     def own_term_committed(self) -> None:
-        """From now on our commit index covers every acknowledged write."""
+        """Allow reads and start the deferred ones, now that the commit index covers every acknowledged write."""
         self._leadership.is_readable = True
         early, self._early = self._early, []
         if early:
             self._ask(early)
 
     def look(self) -> None:
-        """Answer those whose question a majority has answered by now."""
+        """Complete the reads that a quorum has confirmed."""
         if not self._asked:
             return
         confirmed = majority_contact(self._contacts())
-        # A request that was sent at the very instant of the question may have left before it.
+        # The comparison is strict: a request with the same timestamp as the read may have been sent before
+        # the read arrived.
         done = [asked for asked in self._asked if asked.at < confirmed]
         self._asked = [asked for asked in self._asked if asked.at >= confirmed]
         self._leadership.asked_at = self._asked[0].at if self._asked else inf
@@ -86,7 +87,7 @@ class ReadRounds:
             asked.answer(asked.commit)
 
     def end(self, make_error: Callable[[], RaftError]) -> None:
-        """The leadership ends: nobody gets an answer from it."""
+        """Fail all pending reads because leadership has ended."""
         answers = [*self._early, *(asked.answer for asked in self._asked)]
         self._early, self._asked = [], []
         for answer in answers:
@@ -99,6 +100,7 @@ class ReadRounds:
             return
         now, commit = self._node.runtime.now(), self._node.state.commit_index
         self._asked += [_Asked(now, commit, answer) for answer in answers]
-        self._leadership.asked_at = self._asked[0].at  # before the beat: its answer looks at it
+        # Set this before the heartbeats are sent, because their threads read it when a response arrives.
+        self._leadership.asked_at = self._asked[0].at
         self._beat_now()
-        self.look()  # a single voter needs nobody
+        self.look()  # a single voter is its own quorum

@@ -1,6 +1,6 @@
-"""The leader hands over: bring the target up to date, tell it to stand, and watch.
+"""Leadership transfer: wait for the target to catch up, send it TimeoutNow, and await the election.
 
-Main thread only.  While it goes on the leader takes no commands.
+Main thread only. The leader rejects proposals during a transfer.
 
 Source: dissertation §3.10.
 """
@@ -27,7 +27,7 @@ from ..state.events import TransferAnswered, TransferRequested
 
 
 class Transfers:
-    """At most one transfer at a time."""
+    """The state of a leadership transfer. At most one is active at a time."""
 
     def __init__(
         self,
@@ -37,12 +37,12 @@ class Transfers:
         is_heard: Callable[[str], bool],
         beat_now: Callable[[], None] = lambda: None,
     ) -> None:
-        """Prepare.
+        """Initialize with no active transfer.
 
         Args:
-            match_of: the highest index known to be durable at a peer.
-            is_heard: whether a peer has answered lately.
-            beat_now: let every heartbeat thread send one at once.
+            match_index: Returns the highest index known to be durable on a peer.
+            is_responsive: Returns whether a peer has responded recently.
+            beat_now: Makes every heartbeat thread send a heartbeat immediately.
         """
         self._node = node
         self._term = term
@@ -63,70 +63,74 @@ class Transfers:
         return self._deadline
 
     def begin(self, request: TransferRequested) -> None:
-        """Start, or fail the request's future with the reason why not."""
+        """Start a transfer, or fail the request's future if there is no valid target."""
         node = self._node
         try:
             target = self._choose(request)
         except RaftError as error:
             node.notifier.fail_one(request.future, error)
             return
-        node.log.info("handing leadership over target=%s", target.id)
+        node.log.info("transferring leadership target=%s", target.id)
         self._future, self._target, self._told = request.future, target, False
         self._deadline = node.runtime.now() + node.config.election_timeout
         self.go_on()
 
     def go_on(self) -> None:
-        """Tell the target to stand once it holds our whole log."""
+        """Send TimeoutNow once the target has the entire log and enough voters are free to vote for it."""
         target = self._target
         if target is None or self._told or self._match_of(target.id) < self._node.state.log.last.index:
             return
         if not self._are_voters_free(target):
             return
         self._told = True
-        # From now on it takes an election: as long again.
+        # Allow another election timeout for the election itself.
         self._deadline = self._node.runtime.now() + self._node.config.election_timeout
         self._tell(target)
 
     def on_answer(self, event: TransferAnswered) -> None:
-        """The target has answered, or could not be reached."""
+        """Fail the transfer if the TimeoutNow request failed."""
         if event.future is self._future and event.error is not None:
-            self._fail(f"{self._target and self._target.id} could not be told to stand: {event.error}")
+            self._fail(f"TimeoutNow request to {self._target and self._target.id} failed: {event.error}")
 
     def expire(self) -> None:
-        """Give up if it takes too long."""
+        """Fail the transfer if its deadline has passed."""
         if self._node.runtime.now() < self._deadline:
             return
         target = self._target
         assert target is not None
         if self._told:
-            self._fail(f"{target.id} was told to stand and did not become leader in time")
+            self._fail(f"{target.id} was sent TimeoutNow but did not become leader in time")
         else:
             self._fail(
-                f"{target.id} did not catch up in time: it holds entries up to {self._match_of(target.id)} of "
+                f"{target.id} did not catch up in time: it has entries up to {self._match_of(target.id)} of "
                 f"{self._node.state.log.last.index}"
             )
 
     def target_changed(self) -> None:
-        """The configuration is another one: a target that votes no more ends the transfer."""
+        """Fail the transfer if the target is not a voter in the new configuration."""
         target = self._target
         if target is not None and not self._node.state.configuration.is_voter(target.id):
-            self._fail(f"{target.id} is not a voter any more")
+            self._fail(f"{target.id} is no longer a voter")
 
     def end(self) -> None:
-        """The leadership ends, perhaps because of this: who leads next decides."""
+        """Handle the end of leadership. If TimeoutNow was sent, the next election decides the outcome."""
         future, target = self._future, self._target
         if future is None or target is None:
             return
         if self._told:
             self._node.watch_transfer(future, target.id, self._term, self._deadline)
         else:
-            self._fail("this server stopped leading before the target had caught up")
+            self._fail("this server lost leadership before the target caught up")
         self._clear()
 
-    # -- inside ------------------------------------------------------------------------------
+    # -- internals --
 
     def _are_voters_free(self, target: Server) -> bool:
-        """End our lease, before anybody is told to stand; whether enough voters know that to elect the target."""
+        """End the read lease, and return whether a quorum is free to vote for the target.
+
+        The lease must end before TimeoutNow is sent. Otherwise this server could serve lease reads after the
+        target has been elected.
+        """
         node, leadership = self._node, self._node.leadership
         if leadership is None or not node.config.lease_reads:
             return True
@@ -138,36 +142,42 @@ class Transfers:
         return sum(voter.id in free for voter in voters) >= majority(len(voters))
 
     def _choose(self, request: TransferRequested) -> Server:
-        """The target.
+        """Return the target of the transfer.
 
         Raises:
-            LeadershipTransferInProgressError, ConfigError, NotVoterError: there is none.
+            LeadershipTransferInProgressError: If another transfer is active.
+            ConfigError: If there is no other voter, or the request does not identify another member.
+            NotVoterError: If the requested member is not a voter.
         """
         node = self._node
         if self.is_active:
             raise LeadershipTransferInProgressError(
-                f"{node.id} is handing leadership to {self._target and self._target.id} already: wait for that to end"
+                f"{node.id} is already transferring leadership to {self._target and self._target.id}; wait "
+                "for that transfer to finish"
             )
         others = [voter for voter in node.state.configuration.voters if voter.id != node.id]
         if request.target is None and request.address is None:
             if not others:
-                raise ConfigError(f"there is no other voter than {node.id} that could lead: add one first")
+                raise ConfigError(
+                    f"cannot transfer leadership: {node.id} is the only voter; add another voter first"
+                )
             return max(others, key=lambda voter: (self._is_heard(voter.id), self._match_of(voter.id)))
         found = self._named(request)
         if found.id == node.id:
-            raise ConfigError(f"cannot transfer leadership to itself: {node.id} leads already")
+            raise ConfigError(f"cannot transfer leadership to itself: {node.id} is already the leader")
         if found not in others:
             raise NotVoterError(
                 f"cannot transfer leadership to {found.id}: it is not a voter; add_voter() first"
             )
         if request.address is not None and request.address != found.address:
             raise ConfigError(
-                f"{found.id} is at {found.address!r} and not at {request.address!r}: leave the address out"
+                f"cannot transfer leadership: {found.id} is at {found.address!r}, not {request.address!r}; "
+                "omit the address"
             )
         return found
 
     def _named(self, request: TransferRequested) -> Server:
-        """The member with the id that was asked for, or else the one at the address."""
+        """Return the member that the request identifies, by ID or otherwise by address."""
         configuration = self._node.state.configuration
         if request.target is not None:
             found = configuration.find(request.target)
@@ -183,9 +193,10 @@ class Transfers:
         node, future = self._node, self._future
         assert future is not None
 
-        def tell() -> None:
+        def run() -> None:
             if self._future is not future:
-                return  # this thread was held up, and the transfer given up: the leader is to stay
+                # The transfer was abandoned before this thread ran, so the target must not start an election.
+                return
             error: RaftError | None = None
             try:
                 with transport_errors(node.transport):
@@ -196,12 +207,12 @@ class Transfers:
                 error = raised
             node.inbox.put(TransferAnswered(future, error))
 
-        node.spawn(f"transfer-{target.id}", tell)
+        node.spawn(f"transfer-{target.id}", run)
 
     def _fail(self, why: str) -> None:
         future = self._future
         assert future is not None
-        text = f"leadership was not handed over: {why}"
+        text = f"failed to transfer leadership: {why}"
         self._node.log.warning("%s", text)
         self._node.notifier.fail([future], lambda: TransferFailedError(text))
         self._clear()

@@ -1,8 +1,8 @@
-"""The leader replaces the state of the whole cluster by a snapshot from outside: disaster recovery.
+"""The leader's part of a user restore, which replaces the state of the entire cluster for disaster recovery.
 
-Main thread only; the snap thread reads and writes the bytes.  The snapshot is given an index
-that no entry has, so that no log reaches there: every follower must take the snapshot.
-Until the no-op behind it is committed, the restored state is this server's alone.
+Main thread only; the snapshot thread reads and writes the data. The snapshot is assigned an index that no
+entry has, so no follower's log can match it and every follower must install the snapshot. Until the no-op
+that follows it is committed, the restored state is local to this server and must not be read.
 """
 
 from __future__ import annotations
@@ -29,32 +29,33 @@ from ..state.events import RestoreAsked, RestoreEnded, RestorePlace, RestoreRead
 
 
 class RestoringLeader(Protocol):
-    """What a restore needs of the leader."""
+    """The part of the leader that ``UserRestore`` calls."""
 
     def is_settled(self) -> bool:
-        """Whether the configuration in force and an entry of this term are committed.
+        """Return whether the current configuration and an entry of this term are both committed.
 
-        A start relies on the latter, to know which snapshot nobody committed (restoring.check_reaches).
+        Startup relies on the second condition to recognize a snapshot that was never committed (see
+        ``check_reaches`` in ``snapshot/startup.py``).
         """
 
     def is_handing_over(self) -> bool: ...
 
     def stand_on_snapshot(self, written: RestoreWritten, lost: Callable[[], RaftError]) -> None:
-        """Give up the log for the snapshot, and append the no-op that finishes its future."""
+        """Replace the log with the snapshot, and append the no-op whose commit completes the restore."""
 
     def take_commands(self) -> None:
-        """Commands and reads that waited may go on."""
+        """Resume the proposals, membership changes and reads that were held back."""
 
 
 class ExternalRestore:
-    """At most one at a time; commands and changes of membership wait meanwhile."""
+    """The state of a user restore. At most one is active, and it holds back proposals and membership changes."""
 
     def __init__(self, node: NodeContext, leader: RestoringLeader) -> None:
         self._node = node
         self._leader = leader
         self._of: RaftFuture[None] | None = None
         self._deadline = inf
-        self.hides_state = False  # our FSM may have what the others have not: nobody may read
+        self.hides_state = False  # blocks reads while the FSM may hold uncommitted state
 
     @property
     def is_active(self) -> bool:
@@ -65,21 +66,26 @@ class ExternalRestore:
         return self._deadline
 
     def ask(self, event: RestoreAsked) -> None:
-        """Say where the snapshot is to stand, and hold everything else back."""
+        """Start a restore: hold back proposals, and respond with the log position for the snapshot."""
         if self._leader.is_handing_over():
-            event.answer(LeadershipTransferInProgressError(f"{self._node.id} is handing over its leadership"))
+            event.answer(
+                LeadershipTransferInProgressError(
+                    f"cannot restore a snapshot: {self._node.id} is transferring leadership"
+                )
+            )
         elif self.is_active:
-            event.answer(ConfigError("another restore is under way: wait for its end"))
+            event.answer(ConfigError("another restore is in progress; wait for it to finish"))
         elif not self._leader.is_settled():
             event.answer(
                 ConfigError(
-                    "cannot restore a snapshot now: a configuration is not committed yet; try again in a moment"
+                    "cannot restore a snapshot now: a configuration is not committed yet; retry shortly"
                 )
             )
         else:
             leadership = self._node.leadership
             assert leadership is not None
-            leadership.is_readable = False  # until take_commands(): from now on our FSM may try the snapshot
+            # The FSM may load the snapshot at any time from now on. resume() allows reads again.
+            leadership.is_readable = False
             self._of = event.future
             self._deadline = inf if event.deadline is None else event.deadline
             state = self._node.state
@@ -96,48 +102,49 @@ class ExternalRestore:
             )
 
     def read(self, event: RestoreRead) -> None:
-        """Our FSM is to try it: no read may see that before the others have it, or the old state is back."""
+        """Block reads before the FSM loads the snapshot, until it is committed or the old state is restored."""
         if self._of is event.future:
             self.hides_state = True
             event.answer(None)
         else:
-            event.answer(ConfigError("this restore was given up"))
+            event.answer(ConfigError("the restore was aborted"))
 
     def written(self, event: RestoreWritten) -> None:
-        """The bytes are on the disk, and our FSM has read them: complete the snapshot, and go on from there.
+        """Finalize the snapshot, which is on disk and loaded into the FSM, and replace the log with it.
 
         Raises:
-            StorageError: the disk failed; this server must stop.
+            StorageError: If the disk failed. The server must stop.
         """
         if self._of is not event.future:
-            event.answer(ConfigError("this restore was given up"))
+            event.answer(ConfigError("the restore was aborted"))
             return
         node = self._node
         leadership = node.leadership
         assert leadership is not None
-        # Complete only here, where this server leads: otherwise the next start would find a
-        # snapshot that the cluster knows nothing of.
+        # Finalize the snapshot on the main thread, where this server is known to be the leader. Otherwise the
+        # next startup could find a snapshot that the cluster knows nothing about.
         leadership.write_began_at = node.runtime.now()
         try:
             event.sink.close()
             is_kept = node.snapshots.has(event.meta)
-        except StoreFullError as error:  # nothing of it is there
+        except StoreFullError as error:  # the snapshot was not stored
             event.answer(error)
             self.end()
             return
         except Exception as error:
-            # It may be there all the same, and from its index on this leader would write other things.
+            # The snapshot may have been stored despite the error. The server must stop, or it would append
+            # conflicting entries from the snapshot's index on.
             failure = error if isinstance(error, NodeFailedError) else _unknown(error)
             event.answer(failure)
             raise failure from error
         finally:
             leadership.write_began_at = None
         if not is_kept:
-            event.answer(StorageError("the snapshot store did not keep the snapshot: nothing has changed"))
+            event.answer(StorageError("the snapshot store did not retain the snapshot. Nothing was changed"))
             self.end()
             return
         node.log.warning(
-            "restoring a snapshot from outside index=%d bytes=%d", event.meta.index, event.meta.size
+            "restoring a user-provided snapshot index=%d bytes=%d", event.meta.index, event.meta.size
         )
         self._of, self._deadline, self.hides_state = None, inf, False
         try:
@@ -150,13 +157,13 @@ class ExternalRestore:
         self._leader.take_commands()
 
     def leave(self, not_leading: Callable[[], RaftError]) -> None:
-        """This server goes on, but does not lead any more."""
+        """Fail the active restore because this server has stepped down."""
         if self._of is not None:
             self._node.notifier.fail([self._of], not_leading)
             self._node.snapshots.give_up_reading()
 
     def expire(self) -> None:
-        """Let commands go on if the bytes take too long to come."""
+        """Abort the restore and resume proposals if the snapshot was not read before the deadline."""
         future = self._of
         if future is None or self._node.runtime.now() < self._deadline:
             return
@@ -165,7 +172,7 @@ class ExternalRestore:
         self.end()
 
     def gave_up(self, event: RestoreEnded) -> None:
-        """The bytes could not be read or written."""
+        """End the restore after the snapshot thread has reported a failure."""
         if self._of is event.future:
             self.end()
 
@@ -176,25 +183,23 @@ class ExternalRestore:
 
 def _unknown(error: Exception) -> StorageError:
     return StorageError(
-        f"the snapshot from outside could not be completed, and may be on the disk all the same: {error}"
+        f"failed to finalize the restored snapshot, which may be on disk nevertheless: {error}"
     )
 
 
 def _cut_off() -> LeadershipLostError:
     return LeadershipLostError(
-        "this server stopped leading with the snapshot from outside on its disk: it may be the state of the cluster "
-        "once it goes on. Read the state before restoring it again"
+        "this server lost leadership with the restored snapshot on its disk; the snapshot may still become "
+        "the state of the cluster after a restart. Read the state before restoring again"
     )
 
 
 def _too_slow() -> EnqueueTimeoutError:
-    return EnqueueTimeoutError(
-        "reading the snapshot took longer than the caller allowed: nothing has changed"
-    )
+    return EnqueueTimeoutError("timed out reading the snapshot. Nothing was changed")
 
 
 def _replaced() -> AbortedByRestoreError:
     return AbortedByRestoreError(
-        "a snapshot from outside replaced the log while the command was in flight: it may be on a majority and come "
-        "back if this leader is lost now. Read the state before sending it again"
+        "a user restore replaced the log while the command was in flight; a quorum may have the command, "
+        "so it may still be applied if this leader fails now. Read the state before retrying"
     )

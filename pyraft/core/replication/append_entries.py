@@ -1,12 +1,11 @@
-"""The next request for one peer: which entries, after which one, and what shows that it stands on the peer's log.
+"""Building AppendEntries requests for one peer, and handling its responses.
 
-A part of the replicator, on its thread.  What it sends comes from the session (term, commit index) and
-the log, never from the node's state, and it looks at the session after reading the log (see leadership.py).
+``RequestBuilder`` takes the term and commit index from the ``Leadership`` and never from the node's state,
+which may already belong to a later term. It checks that replication is still alive only after it has read the
+log (see ``state/leadership.py``).
 
-What a peer answers to a stream of entries, as the transport's thread hears it.
-
-A part of the replicator.  What an answer proves goes to the main thread from here, without the way
-through the replicator's.
+``ResponseHandler`` runs on a transport thread and reports directly to the main thread, so that a commit does
+not have to wait for the replicator thread to wake.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ from .flow_control import MOST_BYTES, Answer, CatchUpPace, Stream
 
 
 class Requests:
-    """Those of one session.
+    """The builder of AppendEntries requests for one peer.
 
     Attributes:
-        needs_snapshot: what the peer lacks is not in our log any more.
-        read_store: whether the latest request had to be read from there.
+        needs_snapshot: Whether the entries that the peer needs have been compacted.
+        read_store: Whether the latest request was read from the log store rather than from memory.
     """
 
     def __init__(
@@ -45,16 +44,15 @@ class Requests:
         self._pace = pace
         self.needs_snapshot = False
         self.read_store = False
-        self._summed = 0, 0  # the log's checksum, behind what was last read from the store
+        self._summed = 0, 0  # (index, log checksum) at the end of the last read from the log store
 
     def build(self, first: int, slowness: int = 1, *, probe: bool = False) -> AppendEntriesRequest | None:
-        """The request that begins with entry ``first``, or None if nothing may be sent now.
-
-        A probe carries no entries: whether the logs meet is cheap to ask, and a slow link must
-        not have to carry a batch within one deadline only to find that they do not.
+        """Return the request that starts at index ``first``, or None if nothing may be sent now.
 
         Args:
-            slowness: carry so many times fewer bytes.
+            slowness: The factor by which to reduce the byte limit.
+            probe: Whether to omit the entries. A probe only tests whether the logs match, so a slow link does
+                not have to carry a full batch within one deadline only to have it rejected.
         """
         leadership = self._session.leadership
         prev = first - 1
@@ -68,23 +66,23 @@ class Requests:
             prev_term = None
         commit = leadership.commit_index
         lineage = b"" if prev_term is None else self._lineage(LogPosition(prev_term, prev), logs, probe)
-        # Only now: had the session ended before the reading, what was read may be another
-        # leader's.
+        # Check this after reading the log. If leadership ended before the read, the entries may be another
+        # leader's and must not be sent under this term.
         if not self._session.alive:
             return None
         self.needs_snapshot = prev_term is None
         if prev_term is None:
             return None
         if not self._session.may_send(self._runtime.now(), leadership.config.election_timeout):
-            return None  # our disk has stalled, and somebody else should lead
-        # Never above what this request proves: a follower of another library would commit
-        # leftovers of its own.
+            return None  # the local disk has stalled: stay silent so that another server is elected
+        # Cap the commit index at the last entry that this request verifies. A follower running another
+        # implementation could otherwise commit stale entries of its own beyond that point.
         commit = min(commit, prev + len(logs))
         request = AppendEntriesRequest(self._header, leadership.term, prev, prev_term, logs, commit, lineage)
         return self._as_for_others(request) if logs else request
 
     def of_staged(self, logs: Sequence[Log], before: LogPosition) -> AppendEntriesRequest:
-        """The request with ``logs``, which were just staged behind ``before``.  Main thread."""
+        """Return the request for ``logs``, which were just staged after ``before``. Main thread only."""
         leadership = self._session.leadership
         latest = leadership.latest_request
         if latest is not None and latest.entries is logs:
@@ -98,13 +96,14 @@ class Requests:
         return request
 
     def _as_for_others(self, request: AppendEntriesRequest) -> AppendEntriesRequest:
-        """The one that another peer got, if it is the same: then a transport encodes it only once."""
+        """Reuse an identical request built for another peer, so that the transport encodes it once."""
         leadership = self._session.leadership
         latest = leadership.latest_request
         if (
             latest is not None
             and len(latest.entries) == len(request.entries)
-            # What comes before an entry in one log is always the same (§5.3), and both are of this leader's.
+            # Both requests come from this leader's log, so an identical last entry implies identical
+            # preceding entries (§5.3).
             and latest.entries[-1] is request.entries[-1]
             and latest.leader_commit_index == request.leader_commit_index
             and latest.lineage == request.lineage
@@ -114,12 +113,12 @@ class Requests:
         return request
 
     def _read(self, prev: int, end: int, slowness: int) -> Sequence[Log]:
-        """Entries after ``prev``, at most to ``end``: as many as one request may carry.
+        """Read as many entries after ``prev``, up to ``end``, as fit in one request.
 
-        Fewer if the store has to be read: decoding holds the interpreter, and commands wait.
+        Reads from the log store are smaller, because decoding holds the GIL and delays new commands.
 
         Raises:
-            LogNotFoundError: they are gone.
+            LogNotFoundError: If the entries have been compacted.
         """
         config = self._session.leadership.config
         most, most_bytes = config.max_append_entries, config.max_append_bytes // slowness
@@ -132,13 +131,13 @@ class Requests:
         return logs
 
     def _lineage(self, prev: LogPosition, logs: Sequence[Log], probe: bool) -> bytes:
-        """What shows the peer that the entry before ``logs`` is the one that it has."""
+        """Return the checksums with which the peer verifies that its log matches up to ``prev``."""
         checksum = self._entries.checksum
         if probe:
             return checksum.lineage(prev)
         if not self.read_store:
             return checksum.name(prev)
-        # Far behind the values that are kept at hand: go on from the last request's.
+        # The peer is far behind the cached checksums, so continue from the checksum of the previous request.
         index, value = self._summed
         known = value if index == prev.index else checksum.at(prev.index)
         if known is None:
@@ -148,20 +147,21 @@ class Requests:
 
 
 class Answered(NamedTuple):
-    """There is an answer on the stream."""
+    """A wake-up for the replicator: the pipeline has a response to process."""
 
 
 class Broke(NamedTuple):
     stream: Stream
     error: RaftError
-    answer: AppendEntriesResponse | None = None  # of another server than the peer
+    answer: AppendEntriesResponse | None = None  # set if the response came from the wrong server
 
 
 class Answers:
-    """Those of one session's peer.
+    """The handler for one peer's AppendEntries responses.
 
     Attributes:
-        is_patient: whether an accepted request leaves the replicator nothing to do at once.
+        defers_wakeup: Whether a successful response can wait to be processed, so that the replicator need not
+            be woken.
     """
 
     def __init__(
@@ -172,7 +172,7 @@ class Answers:
         to_main: Callable[[Any], None],
         inbox: Inbox,
     ) -> None:
-        """Prepare; ``inbox`` is the replicator's."""
+        """Initialize the handler. ``inbox`` is the replicator's inbox."""
         self._runtime = runtime
         self._session = session
         self._entries = log
@@ -181,7 +181,7 @@ class Answers:
         self.is_patient = False
 
     def on_reply(self, stream: Stream, response: AppendEntriesResponse) -> None:
-        """Match ``response`` to its request, and wake the replicator if it must look at it."""
+        """Match ``response`` to its request, and wake the replicator if it has to act on it."""
         try:
             check_sender(self._session.peer, response)
             sent = stream.unanswered.popleft()
@@ -189,7 +189,7 @@ class Answers:
             self._inbox.put(Broke(stream, error, response))
             return
         except IndexError:
-            self._inbox.put(Broke(stream, TransportError("an answer that nobody asked for")))
+            self._inbox.put(Broke(stream, TransportError("received a response with no matching request")))
             return
         self._session.in_flight = len(stream.unanswered)
         now = self._runtime.now()
@@ -199,13 +199,13 @@ class Answers:
             self._inbox.put(Answered())
 
     def on_error(self, stream: Stream, error: RaftError) -> None:
-        """The stream ended."""
+        """Notify the replicator that the pipeline has failed."""
         self._inbox.put(Broke(stream, error))
 
     def report(
         self, request: AppendEntriesRequest, response: AppendEntriesResponse, sent_at: float, now: float
     ) -> None:
-        """Tell the main thread what an answer proves that came ``now``."""
+        """Report to the main thread the outcome of a request whose response arrived at ``now``."""
         session = self._session
         term = session.leadership.term
         if response.foreign or self.is_of_another_log(response):
@@ -219,14 +219,15 @@ class Answers:
                 self._to_main(PeerMatched(session, request.prev_log_entry + len(request.entries), took))
             elif asked:
                 self._to_main(PeerHeard(session))
-        # An answer of an older term is of no use: the peer no longer stands by it.
+        # A response from an older term is ignored, because it says nothing about the peer's state in this
+        # term.
 
     def is_routine(self, response: AppendEntriesResponse) -> bool:
-        """Whether it says only that the peer has what it was sent."""
+        """Return whether ``response`` is a plain acknowledgment in the current term."""
         return response.success and response.term == self._session.leadership.term
 
     def is_of_another_log(self, response: AppendEntriesResponse) -> bool:
-        """Whether the peer's snapshot covers entries of our term that we never wrote."""
+        """Return whether the peer's snapshot covers entries of this term that this leader never wrote."""
         return (
             not response.success
             and response.hint_term == response.term == self._session.leadership.term

@@ -1,19 +1,8 @@
-"""What is on its way to one peer: whether more may follow, and how long an answer may take.
+"""Flow control for replication to one peer.
 
-A part of the replicator.  Whoever has the turn uses it (see replicator.py).
-
-How fast a peer that is far behind is served from the store, so that new commands do not suffer.
-
-Decoding what the store holds needs the interpreter, and so does every command.  So it is read in
-pieces with rests between them: smaller pieces and longer rests while commands come.
-
-Who works on a peer's stream: the replicator's thread while it is awake, and who takes the turn while it is parked.
-
-A command on its own meets a peer that has everything else and a thread that waits.  To wake
-that thread would cost as much as the message, so the main thread sends such a command itself
-(``Replicator.offer``), and an answer that leaves nothing to do is left until somebody looks.
-
-No lock is held meanwhile, so the main thread never waits for its turn.
+``SendWindow`` limits the requests in flight and adapts the response timeout. ``CatchUpThrottle`` keeps a
+lagging peer from slowing down new commands. ``SendToken`` determines whether the replicator thread or the
+main thread may use the pipeline; only its holder may access the window.
 """
 
 from __future__ import annotations
@@ -27,36 +16,41 @@ from ...runtime.threads import Inbox, Runtime
 from ...transport.base import AppendPipeline
 from ..state.leadership import Session
 
-# A message costs far more than an entry, so a second request leaves while one is on its
-# way only if it is worth its own message.
+# A message costs far more than an entry. While a request is in flight, another one is sent immediately only
+# if it reaches one of these sizes.
 WORTH_A_MESSAGE_ENTRIES = 64
 WORTH_A_MESSAGE_BYTES = 32 * 1024
 
 _SLOWEST = 256
-"""Most times the usual patience that a peer gets which is heard but does not answer."""
+"""The maximum timeout multiplier for a peer that responds to heartbeats but not to entries."""
 _SLOW_FOR = 16
-"""Times the usual patience that a peer must have done without more before it gets less."""
+"""The number of base timeouts without a slow response after which the multiplier is reduced."""
 
 MOST_ENTRIES = 512
 MOST_BYTES = 256 * 1024
-"""Most that is read at once: about a millisecond of the interpreter."""
+"""The limits for one read from the log store, which then holds the GIL for about a millisecond."""
 _REST_TIMES = 2.0
-"""Such a reading is followed by so many times its duration without another, so that a new
-command, which needs the interpreter some five times, nearly always finds it free."""
-_LONGEST_REST = 0.02  # seconds, where it was the disk that took its time
+"""The delay after a read from the log store, as a multiple of the read's duration.
+
+A new command acquires the GIL about five times, and with this delay it nearly always finds the GIL free.
+"""
+_LONGEST_REST = 0.02  # seconds; caps the delay when the read was slow because of the disk
 _BESIDE_COMMANDS_ENTRIES = 160
-_BESIDE_COMMANDS_REST = 0.008  # seconds, at least
-"""Pieces and rests while commands come: the peer, too, works off what it gets in bursts, and where
-servers share a machine or a disk, a command that meets such a burst waits for its end."""
-_COMMANDS_COME = 1.0  # for so many seconds after the latest one
+_BESIDE_COMMANDS_REST = 0.008  # minimum, in seconds
+"""The read size and delay while commands are arriving.
+
+The peer also processes entries in bursts. If servers share a machine or a disk, a command that arrives during
+a burst has to wait for it to end.
+"""
+_COMMANDS_COME = 1.0  # seconds after the latest command during which the leader counts as busy
 
 
 class Sent(NamedTuple):
-    """A request on its way."""
+    """A request in flight."""
 
     request: AppendEntriesRequest
     at: float
-    size: int  # bytes of its entries
+    size: int  # total size of its entries, in bytes
 
 
 class Answer(NamedTuple):
@@ -66,10 +60,10 @@ class Answer(NamedTuple):
 
 
 class Stream:
-    """One pipeline, the requests that it has not answered yet, and the answers nobody has looked at.
+    """A pipeline with its outstanding requests and unprocessed responses, both oldest first.
 
-    Oldest first.  From one to the other the transport's thread moves them; at the other ends
-    is whoever has the turn.
+    The transport thread pops from ``outstanding`` and appends to ``responses``. The holder of the send token
+    uses the opposite ends of the two queues.
     """
 
     __slots__ = ("answers", "pipeline", "unanswered")
@@ -81,12 +75,12 @@ class Stream:
 
 
 class Window:
-    """Of one session.
+    """The requests in flight to one peer, and the timeout for their responses.
 
     Attributes:
-        in_flight: requests whose answer nobody has looked at, oldest first.
-        heard_at: when the latest answer came.
-        slowness: so many times more patience, and smaller requests; a power of two.
+        in_flight: The requests whose responses have not been processed, oldest first.
+        last_response_at: When the latest response arrived.
+        slowness: A power of two that multiplies the timeout and divides the request size on a slow link.
     """
 
     def __init__(self, session: Session, runtime: Runtime) -> None:
@@ -94,22 +88,22 @@ class Window:
         self._runtime = runtime
         self.in_flight: deque[Sent] = deque()
         self._bytes = 0
-        self._round_trip = 0.001  # seconds; adapts
+        self._round_trip = 0.001  # seconds; a moving average
         self.heard_at = 0.0
         self.slowness = 1
-        self._slow_at = -inf  # when an answer last needed that
+        self._slow_at = -inf  # when a response last needed the longer timeout
         session.carries = lambda: self._bytes
 
     def add(self, stream: Stream, request: AppendEntriesRequest, now: float, size: int) -> None:
-        """``request`` is about to be sent on ``stream``, with so many bytes of entries."""
+        """Record that ``request``, with ``size`` bytes of entries, is about to be sent on ``stream``."""
         sent = Sent(request, now, size)
-        stream.unanswered.append(sent)  # before it is sent: the answer may be there when send() returns
+        stream.unanswered.append(sent)  # before sending: the response may arrive before send() returns
         self.in_flight.append(sent)
         self._session.in_flight = len(stream.unanswered)
         self._bytes += size
 
     def remove(self, answer: Answer) -> None:
-        """Somebody looks at ``answer``, which is the one to the oldest request."""
+        """Remove the oldest request from the window now that its response is being processed."""
         if self.slowness > 1:
             self._review_slowness(answer.at)
         self._bytes -= self.in_flight.popleft().size
@@ -117,39 +111,40 @@ class Window:
         self._round_trip += (answer.at - answer.sent.at - self._round_trip) / 8
 
     def forget(self) -> None:
-        """No answer to what is on its way is of any use."""
+        """Discard all requests in flight, because their responses no longer matter."""
         self.in_flight.clear()
         self._bytes = 0
 
     def may_send_more(self, waiting: int, now: float) -> bool:
-        """Whether it is worth reading the next of ``waiting`` entries."""
+        """Return whether to build another request, given that ``waiting`` entries are unsent."""
         if not self.in_flight:
             return True
         if self._is_full():
             return False
-        # Cheap look before reading: single small entries wait for the answer on its way.
+        # A cheap check before the log is read: a single entry waits for the outstanding response, for up to
+        # one round trip.
         return waiting >= 2 or now - self.in_flight[0].at >= self._round_trip
 
     def may_follow(self, entries: int) -> bool:
-        """Whether a few entries may go at once.
+        """Return whether a small request with ``entries`` entries may be sent inline.
 
-        Behind another request only a single command behind a single one.  Who writes one after the other has an
-        answer as soon as a majority is done, and the slowest peer is not: nothing else would come that could go
-        in the same message.
+        If a request is in flight, this allows only a single command after a single command. That is the
+        pattern of a sequential writer, which gets its result once a quorum has responded, before the slowest
+        peer has. Waiting would gain nothing, because no other command will arrive to share the message.
         """
         if not self.in_flight:
             return True
         return entries == 1 == len(self.in_flight) == len(self.in_flight[0].request.entries)
 
     def hold_back(self, entries: int, size: int, now: float) -> float | None:
-        """When to send so many entries that are not worth a message of their own yet; None: now."""
+        """Return the time until which to delay a small request, or None to send it now."""
         if not self.in_flight or entries >= WORTH_A_MESSAGE_ENTRIES or size >= WORTH_A_MESSAGE_BYTES:
             return None
         oldest = self.in_flight[0].at
         return oldest + self._round_trip if now - oldest < self._round_trip else None
 
     def look_again_at(self, now: float) -> float:
-        """When to ask ``may_send_more`` again, or to give up, if no answer comes."""
+        """Return when to call ``may_send_more`` again, or to time out, if no response arrives."""
         oldest = self.in_flight[0].at
         if self._is_full() or now - oldest >= self._round_trip:
             return self.silent_since() + self.patience
@@ -161,31 +156,35 @@ class Window:
             or self._bytes >= self._runtime.limits.window_bytes
         )
 
-    # -- patience --------------------------------------------------------------------------
+    # -- response timeout --
 
     def silent_since(self) -> float:
-        """Since when the peer owes an answer.  Requests queue, so the oldest one's age says nothing."""
+        """Return the time since which the peer has owed a response.
+
+        Requests queue behind each other, so the age of the oldest request alone would overstate the delay.
+        """
         return max(self.in_flight[0].at, self.heard_at)
 
     @property
     def patience(self) -> float:
-        """Seconds without any answer after which a stream is given up."""
+        """Seconds without any response after which the pipeline is abandoned."""
         return 2 * self._session.leadership.config.election_timeout * self.slowness
 
     def was_given_up(self) -> None:
-        """Get more patience, if the peer was heard while it owed an answer.
+        """Double the timeout after a failed pipeline if the peer responded to heartbeats in the meantime.
 
-        Nothing is answered before its last byte is there, and what is sent again begins with its first:
-        with the same patience, a link that needs more would carry the same message for ever.
+        A peer responds only after it has received the last byte of a request, and a retry starts again at the
+        first byte. With a fixed timeout, a link that is too slow would retransmit the same request forever.
         """
         if self.in_flight and self._session.contact > self.silent_since():
             self.slowness = min(2 * self.slowness, _SLOWEST)
 
     def _review_slowness(self, answered_at: float) -> None:
-        """Give patience back, step by step, once no answer has needed it for long.
+        """Halve the timeout if no response has needed it for a long time.
 
-        A quarter of it is a need: with half of it, and requests twice as large, that answer would have come too
-        late.  A dead connection looks like a slow link only until the next one answers at once.
+        A response needs the timeout if it takes at least a quarter of it: with half the timeout and requests
+        twice as large, it would have been too late. The timeout has to recover because a dead connection is
+        indistinguishable from a slow link until its replacement responds promptly.
         """
         if 4 * (answered_at - self.silent_since()) >= self.patience:
             self._slow_at = answered_at
@@ -194,60 +193,72 @@ class Window:
 
 
 class CatchUpPace:
-    """Of one peer.  For its replicator's thread only.
+    """The throttle on reads from the log store for a peer that is far behind.
+
+    Decoding entries holds the GIL, which every new command also needs. The log store is therefore read in
+    chunks with delays between them, and the chunks are smaller and the delays longer while commands are
+    arriving.
+
+    Replicator thread only.
 
     Attributes:
-        read_count: entries of the latest reading; large ones are few.
-        rest_until: when the store may be read again.
+        read_count: The number of entries in the latest read, which is low if the entries are large.
+        resume_at: When the log store may be read again.
     """
 
     def __init__(self, runtime: Runtime, end: int) -> None:
         self._runtime = runtime
-        self._end = end  # of the log, at the latest look
-        self._end_when_read = end  # and at the latest reading
-        self._grew_at = -_COMMANDS_COME  # when it was found to have grown
-        self._is_beside_commands = False  # whether the latest reading was in the way of commands
+        self._end = end  # the last log index at the latest check
+        self._end_when_read = end  # the last log index at the latest read
+        self._grew_at = -_COMMANDS_COME  # when the log was last seen to grow
+        self._is_beside_commands = False  # whether the latest read competed with commands
         self.read_count = _BESIDE_COMMANDS_ENTRIES
         self.rest_until = 0.0
 
     def saw_end(self, end: int, now: float) -> None:
-        """The log ends at ``end``."""
+        """Record that the last index of the log is ``end``."""
         if end != self._end:
             self._end, self._grew_at = end, now
 
     def begin_reading(self) -> int:
-        """Return how many entries to read at once, at most; MOST_BYTES bounds them, too."""
+        """Return the maximum number of entries for the next read. ``MAX_READ_BYTES`` also applies."""
         self._is_beside_commands = self._do_commands_come()
         return _BESIDE_COMMANDS_ENTRIES if self._is_beside_commands else MOST_ENTRIES
 
     def rest(self, began: float) -> None:
-        """Leave the interpreter to the others for a while, after a reading that began at ``began``."""
+        """Schedule a delay that leaves the GIL to other threads, after a read that started at the given time."""
         now = self._runtime.now()
         shortest = _BESIDE_COMMANDS_REST if self._is_beside_commands else 0.0
         self.rest_until = now + min(max((now - began) * _REST_TIMES, shortest), _LONGEST_REST)
 
     def _do_commands_come(self) -> bool:
-        """Whether commands come, but not so many that small pieces would never reach the end."""
+        """Return whether commands are arriving, but slowly enough to catch up in small chunks."""
         grown, self._end_when_read = self._end - self._end_when_read, self._end
         is_quiet = self._runtime.now() - self._grew_at >= _COMMANDS_COME
         return not is_quiet and 2 * grown < self.read_count
 
 
 class _TurnIsBack(NamedTuple):
-    """The main thread has done what it took the turn for."""
+    """A wake-up for the replicator: the main thread has released the send token."""
 
 
 class Turn:
-    """One for each stream.  It begins with the replicator's thread."""
+    """The exclusive right to use a peer's pipeline. The replicator thread holds it except while it is parked.
+
+    A single command typically finds the peer up to date and the replicator thread asleep. Waking that thread
+    would cost as much as sending the message, so the main thread takes the token and sends the command itself
+    (``Replicator.try_send_inline``). The token is not a lock: the main thread only tries to take it and never
+    blocks.
+    """
 
     def __init__(self, inbox: Inbox) -> None:
-        """Prepare; ``inbox`` is where the replicator's thread waits."""
+        """Initialize the token as held by the replicator thread, which waits on ``inbox``."""
         self._inbox = inbox
-        self._free: list[None] = []  # None in it: the thread is parked
+        self._free: list[None] = []  # holds one item while the token is free
         self._is_wanted = False
 
     def take(self) -> bool:
-        """Take it if the thread is parked; return whether it was."""
+        """Take the token if it is free, and return whether it was taken."""
         try:
             self._free.pop()
         except IndexError:
@@ -255,15 +266,18 @@ class Turn:
         return True
 
     def give_back(self) -> None:
-        """The main thread is done."""
+        """Release the token. Main thread only."""
         self._free.append(None)
-        if self._is_wanted:  # looked at last: whoever wants it looks for it after saying so
+        # No wake-up is lost: the replicator sets the flag and then retries the token, whereas this thread
+        # releases the token and then reads the flag. Whichever runs second sees the other's write.
+        if self._is_wanted:
             self._inbox.put(_TurnIsBack())
 
     def park(self, wake_at: float) -> list[Any]:
-        """Let the main thread have it until an event comes, at most to ``wake_at``.
+        """Release the token, wait for an event or until ``wake_at``, and reacquire the token.
 
-        Returns the events, with the turn.
+        Returns:
+            The events received in the meantime. None stands for the timeout.
         """
         self._free.append(None)
         events = [self._inbox.take(wake_at)]

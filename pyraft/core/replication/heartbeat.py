@@ -1,7 +1,8 @@
-"""Heartbeats to one peer: proof of leadership that queues behind neither disk nor entries.
+"""Heartbeats from the leader to one peer.
 
-Runs on the ``pyraft-<id>-beat-<peer>`` thread, on a connection apart from the entries'.
-A leader whose own disk has stalled sends none, so that the others elect a new one.
+Heartbeats run on the ``pyraft-<id>-beat-<peer>`` thread and use their own connection, so they never queue
+behind entries or disk writes. A leader whose own disk has stalled stops sending them, so that the other
+servers elect a new leader.
 
 Source: Raft paper §5.2; Figure 2, Rules for Servers, Leaders.
 """
@@ -35,7 +36,10 @@ _log = logging.getLogger(__name__)
 
 
 _MANY_REFUSALS = 10
-"""A voter refuses a promise now and then, while it votes; so often in a row it makes none."""
+"""Consecutive denied lease requests after which a voter is reported as not granting leases.
+
+An occasional denial is normal while the voter takes part in an election.
+"""
 
 
 class _Stop:
@@ -43,11 +47,11 @@ class _Stop:
 
 
 class _BeatNow:
-    """A poke: somebody waits for an answer to a request that is sent from now on."""
+    """A wake-up: the main thread needs a response to a heartbeat that is sent from now on."""
 
 
 class Heartbeat:
-    """Tells one peer, again and again, that this server leads."""
+    """The sender of periodic heartbeats to one peer."""
 
     def __init__(
         self,
@@ -64,14 +68,17 @@ class Heartbeat:
         calls_itself: Callable[[str], None] = lambda address: None,
         note_promises: Callable[[bool], None] = lambda has_some: None,
     ) -> None:
-        """Prepare.
+        """Initialize the sender.
 
         Args:
-            on_reachable: called when the peer is back: after failures, or without what it had or knew.
-            note: called with what came of each heartbeat; None: an answer.
-            lineage: checksums of the leader's log, by which the peer knows that it is its own.
-            calls_itself: called when the peer says another address of its own than before; at first it is ours for it.
-            note_promises: called with False where the peer answers and promises nothing, with True when it does again.
+            on_reachable: Called when the peer responds again after failures, or appears to have restarted or
+                lost entries.
+            on_result: Called after each heartbeat with its error, or with None if the peer responded.
+            lineage: Checksums of the leader's log, with which the peer detects a foreign leader.
+            on_address: Called when the address that the peer advertises changes. The initial value is its
+                configured address.
+            on_lease_grants: Called with False when the peer keeps denying lease requests, and with True when
+                that ends.
         """
         self._runtime = runtime
         self._request = AppendEntriesRequest(header, session.leadership.term, lineage=lineage)
@@ -83,7 +90,7 @@ class Heartbeat:
         self._note = note
         self._calls_itself = calls_itself
         self._note_promises = note_promises
-        self._refusals = 0  # in a row, to promise something
+        self._refusals = 0  # consecutive denied lease requests
         self._peer_address = session.peer.address
         self._rng = runtime.random(f"heartbeat:{header.id}:{session.peer.id}")
         self._inbox: Inbox = runtime.inbox(f"{header.id}-beat-{session.peer.id}")
@@ -95,15 +102,15 @@ class Heartbeat:
         return self._session.leadership.config
 
     def beat_now(self) -> None:
-        """Send one without waiting for the next interval.  Any thread."""
+        """Send a heartbeat without waiting for the next interval. May be called from any thread."""
         self._question.poke()
 
     def stop(self) -> None:
-        """Let the thread end.  Any thread; the session must have been ended before."""
+        """Wake the thread so that it exits. ``PeerReplication`` must have been ended first."""
         self._inbox.put(_Stop())
 
     def run(self) -> None:
-        """The thread's life: until the session ends."""
+        """Send heartbeats until replication to the peer ends."""
         try:
             self._beat_on()
         finally:
@@ -111,7 +118,7 @@ class Heartbeat:
 
     def _beat_on(self) -> None:
         while self._session.alive:
-            self._question.clear()  # before the beat, which answers what was asked until now
+            self._question.clear()  # clear first: this heartbeat serves only the requests made so far
             if self._session.may_send(self._runtime.now(), self._config.election_timeout):
                 self._beat()
             if isinstance(self._inbox.take(self._runtime.now() + self._pause()), _Stop):
@@ -119,7 +126,8 @@ class Heartbeat:
 
     def _beat(self) -> None:
         session = self._session
-        # Before the question: honest answers are no less.
+        # Read these before sending. A peer that has lost nothing then reports at least these values, whatever
+        # the replicator sends concurrently.
         holds, knows = session.holds, session.knows_committed
         request, asked_at = self._with_lease()
         sent_at = self._runtime.now()
@@ -138,7 +146,8 @@ class Heartbeat:
         if response.header.addr not in ("", self._peer_address) and session.alive:
             self._peer_address = own = response.header.addr
             if not response.hint_index and is_number_for_name(own, session.peer.address):
-                own = session.peer.address  # a Go server, whose own transport cannot give a name
+                # hashicorp/raft's transport reports an IP address instead of its host name
+                own = session.peer.address
             self._calls_itself(own)
         if response.foreign:
             self._to_main(ForeignLogFound(session))
@@ -157,7 +166,7 @@ class Heartbeat:
                 self._to_main(PeerHeard(session))
 
     def _with_lease(self) -> tuple[AppendEntriesRequest, float]:
-        """The request, with what there is to say about the lease, and when that was said."""
+        """Return the heartbeat with its lease flag set, and the current time on the suspend-aware clock."""
         if not self._config.lease_reads:
             return self._request, 0.0
         lease = GIVES_LEASE_BACK if self._session.leadership.is_lease_over else ASKS_FOR_LEASE
@@ -166,7 +175,11 @@ class Heartbeat:
     def _note_promise(
         self, request: AppendEntriesRequest, asked_at: float, response: AppendEntriesResponse
     ) -> bool:
-        """Count what the peer promised from when it was asked on; whether it has just heard that this is over."""
+        """Record the peer's lease grant, measured from the time of the request.
+
+        Returns:
+            Whether this response is the peer's first acknowledgment that the lease has been released.
+        """
         session = self._session
         if request.lease == GIVES_LEASE_BACK:
             was_released, session.is_released = session.is_released, True

@@ -1,12 +1,8 @@
-"""How far one peer is: where its log and ours agree, and so which entry it is to get next.
+"""The replication progress of one peer, and the backoff after failures.
 
-A part of the replicator.  Whoever has the turn uses it (see replicator.py).
+Both belong to the replicator. Only the holder of the send token may access them (see ``flow_control.py``).
 
 Source: Raft paper §5.3.
-
-Why one peer gets no entries, and how long it is left alone before it is tried again.
-
-A part of the replicator, on its thread.
 """
 
 from __future__ import annotations
@@ -29,11 +25,11 @@ _SOON_AGAIN = 5.0  # seconds
 
 
 class Progress:
-    """During one session.
+    """The position at which a peer's log matches the leader's, and the search for that position.
 
     Attributes:
-        next: index of the entry to send next.
-        commit_sent: the highest commit index that the peer has acknowledged.
+        next: The index of the next entry to send.
+        commit_sent: The highest commit index that the peer has acknowledged.
     """
 
     def __init__(self, session: Session, log: NodeLog) -> None:
@@ -41,22 +37,29 @@ class Progress:
         self._entries = log
         self.next = self._first = session.next_index
         self.commit_sent = 0
-        self._has_skipped = False  # what the peer seems to hold, since the latest beginning
-        self._refused_from: float = inf  # by a Go server: that may take long to find, so no failure undoes it
-        self._after_snapshot = 0  # where to go on after the latest one that was sent
+        # Whether a probe has jumped to the end of the peer's log since the last reset.
+        self._has_skipped = False
+        # The lowest index that a hashicorp/raft peer has rejected. Finding it can take many probes, so it
+        # survives a reset.
+        self._refused_from: float = inf
+        self._after_snapshot = 0  # the first index after the latest snapshot sent
 
     def begin_anew(self) -> None:
-        """Ask first for what is known to be committed, as at the session's beginning.
+        """Restart probing at the commit index, as at the start of replication.
 
-        The peer may have got an empty disk meanwhile, and begins to take notice when it has to refuse
-        (rules/membership.py).  One that only lags says how far it is.
+        The peer's disk may have been wiped in the meantime. Such a peer derives its catch-up target from the
+        probe that it rejects (see ``rules/membership.py``). A peer that merely lags reports its last index.
         """
         self.next = max(self._first, self._session.leadership.commit_index + 1)
         self._session.next_index = self.next
         self._has_skipped = False
 
     def skip_ahead(self, response: AppendEntriesResponse) -> bool:
-        """Ask once more, where the peer's log ends or ours, rather than send what it may hold."""
+        """Move the next index to the end of the shorter log, to avoid sending entries that the peer may have.
+
+        Returns:
+            Whether the index moved, in which case another probe is needed.
+        """
         end = min(response.last_log, self._entries.last.index, self._refused_from - 1)
         if self._has_skipped or end < self.next:
             return False
@@ -65,7 +68,7 @@ class Progress:
         return True
 
     def accepted(self, request: AppendEntriesRequest) -> None:
-        """The peer holds what ``request`` carried."""
+        """Record that the peer accepted ``request``."""
         if request.entries:
             self._refused_from = inf
         holds = request.prev_log_entry + len(request.entries)
@@ -75,26 +78,23 @@ class Progress:
         self._session.knows_committed = max(self._session.knows_committed, request.leader_commit_index)
 
     def has_snapshot(self, index: int) -> None:
-        """The peer has taken a snapshot up to ``index``."""
+        """Record that the peer has installed a snapshot that ends at ``index``."""
         self._refused_from = inf
         self.next = self._session.next_index = self._after_snapshot = max(self.next, index + 1)
         self.commit_sent = min(self.commit_sent, index)
         self._session.holds = index
 
     def is_after_snapshot(self, request: AppendEntriesRequest) -> bool:
-        """Whether ``request`` follows the latest snapshot that the peer got."""
+        """Return whether ``request`` directly follows the latest snapshot that the peer installed."""
         return request.prev_log_entry + 1 == self._after_snapshot
 
     def refused(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> bool:
-        """The logs do not meet there: choose where to ask next.
-
-        Returns whether there is anywhere else.
-        """
+        """Choose the next index after a rejection, and return whether it differs from the rejected one."""
         self.next = self._next_to_try(request, response)
         is_elsewhere = self.next != request.prev_log_entry + 1
         oldest = self._entries.oldest_known()
         if self.next <= oldest < request.prev_log_entry:
-            self.next = oldest + 1  # before a snapshot goes out: perhaps the logs meet here
+            self.next = oldest + 1  # try the oldest known entry before resorting to a snapshot
         self.commit_sent = min(self.commit_sent, self.next - 1)
         self._session.holds = min(self._session.holds, self.next - 1)
         self._session.next_index = self.next
@@ -104,17 +104,19 @@ class Progress:
         refused = request.prev_log_entry + 1
         log = self._entries
         if request.prev_log_entry < response.hint_index and log.term_at(response.hint_index) is not None:
-            # Where the peer's snapshot ends, which is ahead of what we asked. If the logs differ even
-            # there, it is for the peer to say so.
+            # The peer's snapshot ends beyond the probed index, so probe at the snapshot. If the logs differ
+            # even there, the peer reports that.
             return response.hint_index + 1
         end = log.last
         if request.prev_log_entry < end.index < response.hint_index and end.term > response.hint_term > 0:
-            # Its snapshot ends where ours has nothing yet, and our log went on in a later term without it:
-            # one from outside that no majority had. The end of our log shows the peer that.
+            # The peer's snapshot ends beyond this log, which has continued in a later term without it. It is
+            # therefore from a user restore that never reached a quorum. A probe at the end of this log proves
+            # that to the peer.
             return end.index + 1
         if not response.hint_index:
             if request.entries and not response.no_retry_backoff:
-                return refused  # a Go server that has what is before, and could not store these
+                # A hashicorp/raft peer whose log matches but which failed to store the entries.
+                return refused
             return self._next_without_hint(request.prev_log_entry, response.last_log)
         agreement = min(response.hint_index, request.prev_log_entry - 1)
         if agreement > log.oldest_known():
@@ -123,49 +125,55 @@ class Progress:
         return next_index_after_hint(refused, agreement)
 
     def _next_without_hint(self, refused: int, last_log: int) -> int:
-        """Where to ask a Go server next, which says only where its log ends."""
+        """Return the next index to try for a hashicorp/raft peer, which reports only its last index."""
         end = min(last_log, self._entries.last.index)
         has_skipped, self._has_skipped = self._has_skipped, True
         if refused < end and not has_skipped:
-            # It may have a snapshot beyond what we asked, and cannot say so. Ask at the end of its log, before
-            # we go back to where only an older snapshot reaches: it would take that, and its state back.
+            # The peer may have a snapshot beyond the probed index and cannot report that. Probe the end of
+            # its log before backing up so far that an older snapshot is sent: the peer would install it and
+            # roll back its state.
             return int(min(end + 1, self._refused_from))
         self._refused_from = min(self._refused_from, refused)
         return int(min(next_index_after_rejection(refused + 1, last_log), self._refused_from))
 
 
 class Failures:
-    """Those of one session.
+    """The failure counts and the retry backoff for one peer.
 
     Attributes:
-        in_a_row: attempts that came to nothing, since one was worth it.
+        consecutive_failures: The number of failed attempts since the last useful one.
     """
 
     def __init__(
         self, runtime: Runtime, session: Session, own_id: str, note: Callable[[RaftError | None], None]
     ) -> None:
-        """Prepare; ``note`` is called with what keeps entries from the peer, and with None once they get there."""
+        """Initialize the backoff.
+
+        Args:
+            on_result: Called with the error that blocks replication, and with None once replication works
+                again.
+        """
         self._runtime = runtime
         self._session = session
         self._own_id = own_id
         self._note = note
         self.in_a_row = 0
-        self._since_entries = 0  # were taken; probes may be, where these are not
-        self._stuck = 0  # times in a row that entries or a snapshot failed, whatever became of probes
+        self._since_entries = 0  # failures since entries last got through, even if probes succeeded
+        self._stuck = 0  # consecutive failures to send entries or a snapshot, ignoring probes
         self._stuck_at = -inf
         self._unreachable_since: float | None = None
 
     def pause(self) -> float:
-        """Seconds to leave the peer alone."""
+        """Return the number of seconds to wait before the next attempt."""
         return back_off(self.in_a_row, self._session.leadership.config.heartbeat_timeout / 2)
 
     def count(self) -> None:
-        """An attempt came to nothing; only entries that get through end the row."""
+        """Count a failed attempt. Only the delivery of entries resets this count for the following failures."""
         self._since_entries += 1
         self.in_a_row = max(self.in_a_row + 1, self._since_entries)
 
     def failed(self, error: RaftError, of_probe: bool) -> None:
-        """The peer could not be reached, or does not take what it is sent."""
+        """Record that the peer is unreachable or did not accept a request."""
         if not of_probe:
             now = self._runtime.now()
             self._stuck = self._stuck + 1 if now - self._stuck_at < _SOON_AGAIN else 1
@@ -174,31 +182,33 @@ class Failures:
         self._note(error)
         if self._unreachable_since is None and self._session.alive and not self._session.is_leaving:
             self._unreachable_since = self._runtime.now()
-            _log.info("cannot reach peer=%s error=%s [id=%s]", self._session.peer.id, error, self._own_id)
+            _log.info("failed to reach peer=%s error=%s [id=%s]", self._session.peer.id, error, self._own_id)
 
     def entries_taken(self) -> None:
-        """What a stream carried got through."""
+        """Reset the backoff because the peer accepted a pipelined request."""
         self.in_a_row = self._since_entries = 0
         if self._stuck:
             self.stream_held()
 
     def stream_held(self) -> None:
-        """A stream is of use again."""
+        """Clear the recorded problem because the pipeline works again."""
         if self._stuck:
             self._stuck = 0
             self._note(None)
 
     def snapshot_taken(self) -> None:
-        """The peer got the bytes of one."""
+        """Record that a snapshot was delivered to the peer."""
         self._stuck = 0
         self.reached()
 
     def reached(self) -> None:
-        """The peer answers."""
-        if self._stuck < 2:  # else only the probes get through
+        """Record that the peer responded."""
+        if self._stuck < 2:  # otherwise only probes get through, and the problem remains
             self._note(None)
         since = self._unreachable_since
         if since is not None:
             for_s = self._runtime.now() - since
-            _log.info("peer=%s is back for_s=%.1f [id=%s]", self._session.peer.id, for_s, self._own_id)
+            _log.info(
+                "peer=%s is reachable again for_s=%.1f [id=%s]", self._session.peer.id, for_s, self._own_id
+            )
             self._unreachable_since = None

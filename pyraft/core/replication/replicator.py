@@ -1,14 +1,12 @@
-"""The Replicator: brings one peer's log up to date, for one session.
+"""The replicator, which brings one peer's log up to date.
 
-Runs on the ``pyraft-<id>-repl-<peer>`` thread.  It *probes* with single requests until the
-peer accepts one, then *streams*: further requests go out before the answers to earlier ones
-are in.  Any refusal or broken stream leads back to probing from what is known to match.
+It runs on the ``pyraft-<id>-repl-<peer>`` thread. The replicator *probes* with one request at a time until
+the peer accepts one. It then *streams*: it pipelines requests without waiting for earlier responses. After a
+rejection or a pipeline failure it returns to probing from the last position known to match.
 
-This file has the thread.  Its parts answer one question each: where the logs agree
-(``peer_progress``), what the next request holds (``peer_requests``), whether it may go yet and how long its
-answer may take (``peer_window``), what an answer proves (``peer_answers``), how long to leave a peer alone
-(``peer_failures``), whether this thread sends or the main thread does (``peer_turn``), how fast one that is
-far behind is served (``catch_up_pace``), and how it gets a snapshot (``snapshot_sending``).
+This module contains the thread's loop. ``progress`` tracks the next index and the backoff, ``append_entries``
+builds requests and handles responses, ``flow_control`` decides when and on which thread to send, and
+``snapshot_sender`` sends snapshots.
 
 Source: Raft paper §5.3; dissertation §10.2.1.
 """
@@ -44,28 +42,28 @@ from .flow_control import (
 from .progress import Failures, Progress
 from .snapshot_sender import Snapshots, SnapshotSender
 
-_POKED_BACK_OFF = 0.05  # seconds that a failing peer is left alone even when there is news
-_IDLE = 60.0  # seconds between looks when nothing can happen without a poke
+_POKED_BACK_OFF = 0.05  # seconds to back off from a failing peer even if there are new entries
+_IDLE = 60.0  # seconds between checks when there is nothing to do until a notification
 
 
 class _Poked(NamedTuple):
-    """The log or the commit index moved: look at them."""
+    """A wake-up: the log or the commit index has advanced."""
 
 
 class _Reachable(NamedTuple):
-    """A peer is back, after failures or without what it had or knew: ask it what it holds."""
+    """A wake-up: the peer has reconnected, restarted or lost entries, and must be probed."""
 
 
 class _Stop(NamedTuple):
-    """The session ended."""
+    """A wake-up: replication to the peer has ended."""
 
 
 _EMPTY = 1
-"""Index of the last entry of a server with an empty disk, if it was told the first members.  It says so itself."""
+"""The last index after a bootstrap on an empty disk. Such a server reports the data loss itself."""
 
 
 class Replicator:
-    """Sends one peer what it lacks."""
+    """The sender of log entries and snapshots to one peer."""
 
     def __init__(
         self,
@@ -80,12 +78,13 @@ class Replicator:
         note: Callable[[RaftError | None], None] = lambda error: None,
         tell_loss: Callable[[int, int], None] = lambda had, has: None,
     ) -> None:
-        """Prepare.
+        """Initialize the replicator.
 
         Args:
-            note: as for ``Failures``.
-            tell_loss: called when the peer has acknowledged entries to us and lost them: up to which, and up to where
-                its log goes.
+            on_result: Called with the error that blocks replication, and with None once replication works
+                again.
+            on_lost_entries: Called if the peer has lost entries that it acknowledged, with the last
+                acknowledged index and the peer's current last index.
         """
         self._runtime = runtime
         self._header = header
@@ -96,14 +95,14 @@ class Replicator:
         self._rng = runtime.random(f"replicator:{header.id}:{session.peer.id}")
         self._inbox: Inbox = runtime.inbox(f"{header.id}-repl-{session.peer.id}")
         self._news = NotifyChannel(self._inbox, _Poked())
-        self._commit_due: float | None = None  # when to tell it the next one, if nothing else is sent
+        self._commit_due: float | None = None  # when to send the commit index if no other request carries it
         self._turn = Turn(self._inbox)
         self._wakes_at = 0.0
         self._looked_at = 0.0
         self._stream: Stream | None = None
         self._snapshots = SnapshotSender(runtime, header, transport, session, snapshots, log)
-        self._is_back = False  # whether the stream's thread has still to hear of that
-        self._back_at = 0.0  # when the heartbeat's thread last found that the peer is back
+        self._is_back = False  # set until the replicator thread has handled the reconnect
+        self._back_at = 0.0  # when the heartbeat thread last saw the peer reconnect
         self._pace = CatchUpPace(runtime, log.last.index)
         self._requests = Requests(runtime, header, session, log, self._pace)
         self._window = Window(session, runtime)
@@ -112,22 +111,24 @@ class Replicator:
         self._failures = Failures(runtime, session, header.id, note)
         self._answers = Answers(runtime, session, log, to_main, self._inbox)
 
-    # -- any thread ------------------------------------------------------------------------
+    # -- called from other threads --
 
     def poke(self) -> None:
-        """There are new entries, or a new commit index."""
+        """Notify the replicator of new entries or a new commit index."""
         self._news.poke()
 
     def offer(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
-        """Send entries that were just staged, here and now if they are few and nothing else is under way.
+        """Send newly staged entries from the main thread if the batch is small and the replicator is idle.
 
-        Main thread only; never blocks.  Otherwise it pokes.
+        Otherwise notify the replicator thread, which sends them. Main thread only; never blocks.
 
         Args:
-            size: bytes of ``logs``.
-            before: what they follow.
+            size: The size of ``logs`` in bytes.
+            before: The position of the entry that precedes ``logs``.
 
-        Returns whether to poke later on: the thread is to see to it that the answer comes.
+        Returns:
+            Whether the caller must call ``notify`` later, because the replicator thread would otherwise sleep
+            too long to follow up on the request.
         """
         if len(logs) >= WORTH_A_MESSAGE_ENTRIES or size >= WORTH_A_MESSAGE_BYTES or not self._turn.take():
             self._news.poke()
@@ -142,19 +143,21 @@ class Replicator:
         return is_sent and self._wakes_at > now + min(commit_timeout, self._window.patience / 4)
 
     def peer_is_reachable(self) -> None:
-        """The peer is back: no reason to wait any longer, nor to trust an old stream."""
+        """Report that the peer has reconnected, which ends the backoff and closes an idle pipeline."""
         self._back_at = self._runtime.now()
-        self._is_back = True  # before the thread knows: main must not use the old stream until it does
+        # Set this before waking the thread. The main thread must not use the old pipeline until the
+        # replicator has handled the event.
+        self._is_back = True
         self._inbox.put(_Reachable())
 
     def stop(self) -> None:
-        """Let the thread end.  The session must have been ended before."""
+        """Wake the thread so that it exits. ``PeerReplication`` must have been ended first."""
         self._inbox.put(_Stop())
 
-    # -- its own thread ----------------------------------------------------------------------
+    # -- replicator thread --
 
     def run(self) -> None:
-        """The thread's life: until the session ends."""
+        """Alternate between probing and streaming until replication to the peer ends."""
         try:
             while self._session.alive:
                 if self._probe():
@@ -166,7 +169,7 @@ class Replicator:
     # probing
 
     def _probe(self) -> bool:
-        """Send one request and wait for its answer; return True once the peer accepts one."""
+        """Send one probe and wait for the response. Return whether streaming can start."""
         if self._failures.in_a_row and not self._wait_out(self._failures.pause()):
             return False
         config = self._session.leadership.config
@@ -192,7 +195,7 @@ class Replicator:
         return self._go_on_after(request, response) and not self._progress.skip_ahead(response)
 
     def _wait_out(self, seconds: float) -> bool:
-        """Wait before trying a failing peer again; False if the session ended meanwhile."""
+        """Wait before retrying a failing peer. Return False if replication ended in the meantime."""
         began = self._runtime.now()
         deadline = began + seconds
         while True:
@@ -202,15 +205,15 @@ class Replicator:
             if isinstance(event, _Stop) or not self._session.alive:
                 return False
             if isinstance(event, _Poked):
-                # News is a reason to try again soon, but not at once: a dead peer under load
-                # would be tried at every command.
+                # New entries shorten the backoff but do not end it. Otherwise a dead peer would be retried
+                # for every command.
                 self._news.clear()
                 deadline = min(deadline, began + _POKED_BACK_OFF)
 
     # streaming
 
     def _keep_up(self) -> None:
-        """Keep the peer up to date until the session ends or something goes wrong."""
+        """Stream entries to the peer until replication ends, a request is rejected or the pipeline fails."""
         if not self._open_stream():
             return
         while self._session.alive and self._streams():
@@ -218,13 +221,14 @@ class Replicator:
             self._take_answers()
             wake_at = self._send_what_is_due()
             if wake_at is None or not self._streams():
-                return  # sending broke the stream
+                return  # the pipeline failed during a send
             for event in self._park(wake_at):
                 if isinstance(event, Broke):
                     self._on_broken(event)
                 elif isinstance(event, _Reachable):
-                    # With requests on their way, their answers will tell, or their absence; ending
-                    # the stream would send them again from the first byte, on a slow link for ever.
+                    # If requests are in flight, let their responses or the timeout decide. Closing the
+                    # pipeline would resend them from the first byte, and on a slow link they would never
+                    # complete.
                     self._is_back = False
                     self._take_answers(until=self._back_at)
                     if not self._window.in_flight:
@@ -239,23 +243,28 @@ class Replicator:
         return self._stream is not None
 
     def _park(self, wake_at: float) -> list[Any]:
-        """Wait for events; meanwhile the main thread may send from here.  Returns them with the turn."""
+        """Release the send token and wait for events. Return them once the token has been reacquired."""
         stream = self._stream
         assert stream is not None
         is_patient = self._entries.last.index < self._progress.next
         if self._window.in_flight:
             look_at = self._window.in_flight[-1].at + self._session.leadership.config.commit_timeout / 4
-            is_patient = is_patient and look_at > self._looked_at  # else it is slow: wait for it
+            is_patient = is_patient and look_at > self._looked_at  # already overdue: wake on the response
             if is_patient:
                 wake_at = min(wake_at, look_at)
         self._answers.is_patient = is_patient
-        if stream.answers:  # looked at only now: whoever answers from here on knows whether to wake us
+        # Check for responses only after setting the flag. A response that arrives later sees the flag and
+        # wakes this thread if necessary, so none is missed.
+        if stream.answers:
             return []
         self._wakes_at = wake_at
         return self._turn.park(wake_at)
 
     def _send_parked(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
-        """On the main thread, with the turn: send ``logs`` unless there is anything else to do first."""
+        """Send ``logs`` unless the replicator has other work to do first. Return False if it has.
+
+        Runs on the main thread, which must hold the send token.
+        """
         stream, session = self._stream, self._session
         if stream is None or stream.pipeline is None or self._is_back:
             return False
@@ -273,7 +282,7 @@ class Replicator:
         return True
 
     def _take_answers(self, until: float = inf) -> None:
-        """Look at the answers that came at ``until`` or before."""
+        """Process the responses that arrived at or before ``until``."""
         stream = self._stream
         while (
             stream is not None and stream is self._stream and stream.answers and stream.answers[0].at <= until
@@ -282,21 +291,21 @@ class Replicator:
 
     def _on_broken(self, event: Broke) -> None:
         if event.stream is self._stream:
-            self._take_answers()  # they came before
+            self._take_answers()  # these arrived before the failure
         if event.stream is self._stream:
             self._give_up_stream(event.error)
         if event.answer is not None:
-            with suppress(RaftError):  # forgets a connection that leads to another server
+            with suppress(RaftError):  # drops a connection that leads to the wrong server
                 check_answer(self._transport, self._session.peer, event.answer)
 
     def _check_progress(self) -> None:
-        """Give up on a peer that answers nothing: it is frozen, or the connection is dead."""
+        """Abandon the pipeline if its responses have timed out: the peer is paused or the connection is dead."""
         if not self._window.in_flight:
-            self._failures.stream_held()  # with nothing to carry
+            self._failures.stream_held()  # an idle pipeline counts as healthy
             return
         silent_s = self._runtime.now() - self._window.silent_since()
         if silent_s >= self._window.patience:
-            self._give_up_stream(TransportError(f"no answer to an AppendEntries for {silent_s:.1f} s"))
+            self._give_up_stream(TransportError(f"no response to AppendEntries for {silent_s:.1f} s"))
 
     def _give_up_stream(self, error: RaftError) -> None:
         self._window.was_given_up()
@@ -318,9 +327,10 @@ class Replicator:
         return True
 
     def _send_what_is_due(self) -> float | None:
-        """Send as much as the window and the entries at hand allow.
+        """Send as many of the pending entries as flow control allows.
 
-        Returns the instant at which to look again even without news, None once the stream broke.
+        Returns:
+            The time at which to check again if no event arrives, or None if the pipeline was closed.
         """
         window = self._window
         while self._stream is not None:
@@ -352,9 +362,10 @@ class Replicator:
         return None
 
     def _tell_commit(self, now: float) -> float:
-        """Nothing to send but perhaps news of a commit, once it is old enough.
+        """Send the commit index on its own if that is due, and return when to check again.
 
-        The ticks stop when the peer knows that all it holds is committed.
+        Called when there are no entries to send. The timer stops once the peer knows that all its entries are
+        committed.
         """
         window, progress, leadership = self._window, self._progress, self._session.leadership
         if window.in_flight:
@@ -365,7 +376,7 @@ class Replicator:
             return now + _IDLE
         due = self._commit_due
         if due is None:
-            # From the answer on, which may have waited to be looked at.
+            # Measure from the arrival of the response, which may have been processed later.
             due = self._commit_due = window.heard_at + randomized(leadership.config.commit_timeout, self._rng)
         if now >= due:
             due = self._commit_due = now + randomized(leadership.config.commit_timeout, self._rng)
@@ -378,7 +389,7 @@ class Replicator:
         return due
 
     def _send(self, request: AppendEntriesRequest, now: float, size: int = 0) -> RaftError | None:
-        """Send on the stream; return why that failed, if it did."""
+        """Send ``request`` on the pipeline, and return the error if that failed."""
         stream = self._stream
         assert stream is not None and stream.pipeline is not None
         self._window.add(stream, request, now, size)
@@ -386,7 +397,7 @@ class Replicator:
         self._commit_due = None
         try:
             stream.pipeline.send(request)
-        except RaftError as error:  # first: some are OSErrors, too
+        except RaftError as error:  # must come first: some RaftErrors are also OSErrors
             return error
         except OSError as trouble:
             return of_network(self._transport, trouble)
@@ -398,7 +409,7 @@ class Replicator:
             self._back_to_probing()
 
     def _back_to_probing(self) -> None:
-        """Trust nothing that was on its way; go on after what the peer is known to hold."""
+        """Close the pipeline, and rewind the next index to the first entry that was not acknowledged."""
         if self._window.in_flight:
             first = self._window.in_flight[0].request.prev_log_entry + 1
             self._progress.next = min(self._progress.next, first)
@@ -413,24 +424,26 @@ class Replicator:
         if stream is not None and stream.pipeline is not None:
             stream.pipeline.close()
 
-    # both
+    # probing and streaming
 
     def _go_on_after(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> bool:
-        """Find out where to go on; return whether the peer accepted the request."""
+        """Update the next index and the backoff, and return whether the peer accepted the request."""
         failures = self._failures
         is_of_no_use = response.term != self._session.leadership.term or response.foreign
         if is_of_no_use or self._answers.is_of_another_log(response):
-            # The session is about to end, or an operator has to do something: do not ask at full speed until then.
+            # Either leadership is about to end or an operator must intervene. Back off until then.
             failures.in_a_row += 1
             return False
         if response.success:
-            if self._stream is None:  # a probe proves nothing about entries, for it carries none
+            # A probe carries no entries, so it does not show that entries get through.
+            if self._stream is None:
                 failures.in_a_row = 0
             else:
                 failures.entries_taken()
             self._progress.accepted(request)
             return True
-        # A peer that has a snapshot and refuses what follows it would get it again at once.
+        # Back off if the peer rejects the entries that follow a snapshot it has just installed. Otherwise the
+        # snapshot would be resent in a tight loop.
         if response.no_retry_backoff and not self._progress.is_after_snapshot(request):
             failures.in_a_row = 0
         else:
@@ -438,14 +451,14 @@ class Replicator:
         if _EMPTY < response.last_log < self._session.holds:
             self._tell_loss(self._session.holds, response.last_log)
         if not self._progress.refused(request, response):
-            failures.in_a_row += 1  # there is nowhere else to try: do not ask the same at full speed
-        self._window.forget()  # all of it stood on what was refused
+            failures.in_a_row += 1  # no other index to try: back off before repeating this one
+        self._window.forget()  # every later request depends on the rejected one
         return False
 
     # snapshots
 
     def _send_snapshot(self) -> None:
-        """Bring the peer to where our log begins, and go on from there.  Blocks while it is sent."""
+        """Send the newest snapshot and continue replication after it. Blocks during the transfer."""
         session = self._session
         self._requests.needs_snapshot = False
         try:
@@ -465,7 +478,7 @@ class Replicator:
         self._to_main(PeerMatched(session, meta.index))
 
     def _failed(self, error: RaftError, of_probe: bool = False) -> None:
-        """Begin anew with the peer, after a pause that grows until entries get through."""
+        """Record a failure and return to probing, with a backoff that grows until entries get through."""
         self._failures.failed(error, of_probe)
         self._back_to_probing()
         self._progress.begin_anew()

@@ -1,4 +1,4 @@
-"""Sends one snapshot to one peer, as long as that is of use.
+"""Sending a snapshot to a peer that needs compacted entries.
 
 Source: Raft paper §7.
 """
@@ -22,27 +22,28 @@ from ..state.node_log import NodeLog
 _log = logging.getLogger(__name__)
 
 _PROGRESS_TIMEOUTS = 10
-"""Election timeouts without any progress after which sending is given up."""
+"""Election timeouts without progress after which a transfer is aborted."""
 _FORGOTTEN_TIMEOUTS = 4
-"""Election timeouts without any progress after which a peer that was away has forgotten the beginning."""
+"""Election timeouts without progress after which a reconnected peer is assumed to have lost the transfer."""
 
 
 class Snapshots(Protocol):
-    """Where snapshots for peers come from."""
+    """The source of the snapshots that are sent to peers."""
 
     def open_newest(self) -> tuple[SnapshotMeta, BinaryIO]:
-        """The newest one that can be read.
+        """Open the newest readable snapshot.
 
         Raises:
-            RaftError: there is none now.
+            RaftError: If no snapshot is available at the moment.
         """
 
 
 class _Progress(io.RawIOBase):
-    """A snapshot's bytes, and when some of them last went out.
+    """A snapshot reader that records when it was last read.
 
     Attributes:
-        began, at: instants: of the beginning, and of the latest piece.
+        started_at: When the transfer started.
+        last_read_at: When the transport read the latest chunk.
     """
 
     def __init__(self, source: BinaryIO, runtime: Runtime) -> None:
@@ -56,7 +57,7 @@ class _Progress(io.RawIOBase):
 
 
 class SnapshotSender:
-    """Of one session.  Used by its replicator's thread."""
+    """The sender of snapshots to one peer. Replicator thread only."""
 
     def __init__(
         self,
@@ -75,18 +76,18 @@ class SnapshotSender:
         self._entries = log
 
     def send_newest(self, back_at: Callable[[], float]) -> tuple[SnapshotMeta, InstallSnapshotResponse]:
-        """Send the newest snapshot; return which one that is, and what the peer says.
+        """Send the newest snapshot, and return its metadata and the peer's response.
 
         Args:
-            back_at: returns when the peer was last found to be back after it had been away.
+            reconnected_at: Returns when the peer last became reachable again.
 
         Raises:
-            RaftError: there is none now, it did not get through, or the session ended meanwhile.
+            RaftError: If no snapshot is available, the transfer failed, or replication was stopped meanwhile.
         """
         try:
             meta, source = self._snapshots.open_newest()
             lineage = meta.lineage or self._entries.checksum.upto(LogPosition(meta.term, meta.index))
-            meta = replace(meta, lineage=lineage)  # an older version's names none
+            meta = replace(meta, lineage=lineage)  # snapshots written by older versions have no checksum
             with source:
                 return meta, self._send(meta, source, back_at)
         finally:
@@ -107,18 +108,20 @@ class SnapshotSender:
         progress = _Progress(source, self._runtime)
 
         def is_over() -> bool:
-            # A peer that was away, is back and says nothing has forgotten what was on its way.
+            # If the peer reconnected during the transfer and there has been no progress since, it has lost
+            # the partial snapshot.
             now, came_back = self._runtime.now(), back_at()
             silent_s = now - max(progress.at, came_back)
             is_forgotten = (
                 came_back > progress.began
                 and silent_s > _FORGOTTEN_TIMEOUTS * session.leadership.config.election_timeout
             )
-            # An only voter leads on while its disk stalls, and would never get through otherwise.
+            # Tolerate a longer disk stall than usual. A sole voter remains leader while its disk stalls, and
+            # could otherwise never complete a transfer.
             return is_forgotten or not session.may_send(now, _PROGRESS_TIMEOUTS * config.election_timeout)
 
-        # A snapshot is of committed entries only, so it is right to send even if this
-        # leadership should end at this moment; to go on for hours would be a waste.
+        # A snapshot contains only committed entries, so sending it is safe even if leadership ends at this
+        # moment. The transfer is aborted in that case only to avoid wasted work.
         with transport_errors(self._transport):
             response = self._transport.install_snapshot(
                 session.peer,

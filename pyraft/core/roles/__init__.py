@@ -1,1 +1,1 @@
-"""Follower, candidate and leader: objects that die with the role."""
+"""The follower and candidate roles, and cluster discovery for a server with an empty disk."""

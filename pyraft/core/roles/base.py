@@ -1,4 +1,4 @@
-"""What every role has in common: one way in, one way out, and the RPCs that no role treats specially."""
+"""The interface of a role, and the request handling that all roles share."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from ..state.proposals import futures_of
 
 
 class RoleName(Enum):
-    """Where to go next."""
+    """The role to enter next, or ``STOP`` to shut down."""
 
     FOLLOWER = auto()
     CANDIDATE = auto()
@@ -35,33 +35,33 @@ class RoleName(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Next:
-    """The role that comes next, and a request that the old one left for it to answer."""
+    """The next role, and optionally an RPC that the previous role left for it to handle."""
 
     role: RoleName
     carry: IncomingRpc | None = None
     drain: bool = False
-    """With STOP: first apply what is committed, because callers wait for it."""
+    """With ``STOP``, whether to apply the committed entries first, because callers are waiting for them."""
 
 
 class Role(Protocol):
-    """A role is made when the server enters it and dropped when it leaves it."""
+    """A role object, created when the server enters the role and discarded when it leaves."""
 
     def run(self) -> Next:
-        """Serve events until it is time for another role.  Main thread."""
+        """Handle events on the main thread until the role changes, and return the transition."""
 
 
 def answer(node: NodeContext, rpc: IncomingRpc) -> None:
-    """Answer ``rpc`` unless its caller has given up.
+    """Handle ``rpc`` and respond, unless its sender has already given up.
 
     Raises:
-        StorageError: see rpc_handlers.
+        StorageError: If the handler failed to persist its changes.
     """
     if isinstance(rpc, SnapshotStep):
         try:
             verdict = answer_snapshot(node, rpc.snapshot, rpc.stored)
         except BaseException:
-            rpc.go_on(TransportError(f"{node.id} cannot install the snapshot: it is about to stop"))
-            raise  # a thread of the transport waits for the answer
+            rpc.go_on(TransportError(f"{node.id} cannot install the snapshot: the server is stopping"))
+            raise  # a transport thread is blocked until it gets a result
         rpc.go_on(verdict)
     elif not rpc.abandoned:
         committed = node.state.commit_index
@@ -70,9 +70,9 @@ def answer(node: NodeContext, rpc: IncomingRpc) -> None:
 
 
 def leaders_term(rpc: IncomingRpc) -> int | None:
-    """The term of the sender if only a leader sends this, else None.
+    """Return the sender's term if ``rpc`` is a request that only leaders send, or None otherwise.
 
-    Whoever hears it in its own term or a later one follows.
+    A server that receives such a request for its current term or a later one becomes a follower.
     """
     if isinstance(rpc, SnapshotStep):
         return rpc.snapshot.term
@@ -80,7 +80,7 @@ def leaders_term(rpc: IncomingRpc) -> int | None:
 
 
 def refuse_proposals(node: NodeContext) -> None:
-    """Fail every waiting command: this server does not lead."""
+    """Fail all queued proposals with ``NotLeaderError``."""
     node.proposals.channel.clear()
     waiting = node.proposals.take(node.config.max_proposals, node.config.max_proposal_bytes)
     leader_id, address = node.state.leader or (None, None)
@@ -93,12 +93,12 @@ def refuse_proposals(node: NodeContext) -> None:
 
 
 def refuse_bootstrap(node: NodeContext, event: BootstrapRequested, why: str) -> None:
-    """Bootstrapping is for a follower without state."""
+    """Fail a bootstrap request. Only a follower with no state can be bootstrapped."""
     node.notifier.fail([event.future], lambda: CantBootstrapError(why))
 
 
 def refuse_request(node: NodeContext, event: LeaderRequest | LeaderQuestion) -> None:
-    """This server does not lead."""
+    """Fail a request that only the leader can serve with ``NotLeaderError``."""
     leader_id, address = node.state.leader or (None, None)
 
     def not_leader() -> NotLeaderError:
@@ -111,47 +111,52 @@ def refuse_request(node: NodeContext, event: LeaderRequest | LeaderQuestion) -> 
 
 
 def raise_failure(event: NodeFailed) -> None:
-    """Another thread failed: end the main thread with its error."""
+    """Raise another thread's fatal error on the main thread, which stops the server."""
     error: NodeFailedError = event.error
     raise error
 
 
 def ask_without_pre_vote(node: NodeContext, peer: Server) -> RequestVoteResponse:
-    """What a server without the pre-vote call answers to a question that every Raft server knows.
+    """Check that ``peer``, which does not support pre-vote, is a Raft server, and return its response.
 
-    Nothing changes by it: a vote in term 0 is of no use to anybody.  Blocks; on a thread of its own.
+    This sends a RequestVote for term 0. Every Raft implementation understands it, and it has no effect
+    because a vote in term 0 cannot elect a leader. The call blocks, so it must not run on the main thread.
 
     Raises:
-        RaftError: there is no such server.
+        RaftError: If no Raft server responds at the peer's address.
     """
     question = RequestVoteRequest(node.header, 0, 0, 0, False)
     answer = ask_peer(node.transport, peer, question, node.config.election_timeout)
     if not isinstance(answer, RequestVoteResponse):
-        raise TransportError(f"{peer.id} at {peer.address} answered something else")
+        raise TransportError(f"{peer.id} at {peer.address} sent an unexpected response")
     return answer
 
 
 def accept_timeout_now(node: NodeContext, rpc: IncomingRpc) -> Next | None:
-    """Stand for election at once because the leader says so; None if it was not the leader.
+    """Handle a TimeoutNow request: return the transition to candidate, or None if the request is rejected.
 
-    hashicorp/raft believes anybody; here only the leader that we follow counts, and only if
-    we may vote.
+    hashicorp/raft accepts the request from any sender. Here it is accepted only from the current leader, and
+    only if this server is allowed to vote.
 
     Source: dissertation §3.10.
     """
     assert isinstance(rpc.request, TimeoutNowRequest)
     request = rpc.request
     may_vote = node.state.is_voter and node.state.ballot.newborn is None
-    is_current = request.term in (0, node.state.ballot.term)  # 0: a Go server, which does not say
+    is_current = request.term in (0, node.state.ballot.term)  # hashicorp/raft sends no term
     if node.current_leader() != request.header.id or not is_current or not may_vote:
         node.log.warning(
-            "ignored TimeoutNow from=%s: it does not lead us, or we do not vote", request.header.id
+            "ignored TimeoutNow from=%s: the sender is not the current leader, or this server cannot vote",
+            request.header.id,
         )
         rpc.respond(
-            TransportError(f"{node.id} does not stand: the sender does not lead it, or it does not vote")
+            TransportError(
+                f"{node.id} rejected TimeoutNow: the sender is not its current leader, or it cannot vote"
+            )
         )
         return None
-    if node.promise is not None and request.term:  # to whoever says so, who leads this term
+    # The leader of this term has given up its read lease, so the grant to it can be released.
+    if node.promise is not None and request.term:
         node.promise.give_back(request.term)
     rpc.respond(TimeoutNowResponse(node.header))
     return Next(RoleName.TRANSFER_CANDIDATE)

@@ -1,6 +1,7 @@
-"""The candidate: asks for votes, first without obligation, then for real.
+"""The candidate role: a pre-vote round followed by an election.
 
-Main thread only.  Votes are a set of server ids, never a counter.
+Main thread only. Votes are kept as a set of server IDs rather than a count, so a duplicate response cannot
+count twice.
 """
 
 from __future__ import annotations
@@ -59,27 +60,32 @@ VoteRequest = RequestVoteRequest | RequestPreVoteRequest
 
 
 class Candidate:
-    """Stands for election until somebody wins or it is time to try again."""
+    """One attempt to win an election. It ends when a leader is elected or the election times out."""
 
     def __init__(self, node: NodeContext, is_transfer: bool = False) -> None:
-        """``is_transfer``: the leader said so; then no pre-vote, and voters leave their leader."""
+        """Initialize the candidate.
+
+        Args:
+            is_transfer: Whether the leader requested this election for a leadership transfer. If so, the
+                pre-vote is skipped, and voters may grant their vote even though they have a leader.
+        """
         self._node = node
         self._is_transfer = is_transfer
         self._votes: set[str] = set()
-        self._election = object()  # late answers to an older election carry another one
+        self._election = object()  # identifies the round, so that late responses can be ignored
         self._is_pre_vote = node.config.pre_vote and not is_transfer
         self._term = 0
         self._deadline = 0.0
         self._doubles = Doubles(node)
 
     def run(self) -> Next:
-        """Serve events until it is time for another role.
+        """Handle events until the role changes, and return the transition.
 
         Source: Figure 2, Rules for Servers, Candidates; dissertation §9.6 (pre-vote).
         """
         node = self._node
         node.enter(RaftState.CANDIDATE)
-        refuse_proposals(node)  # their poke may have gone to an earlier role
+        refuse_proposals(node)  # an earlier role may have consumed their notification
         self._doubles.look()
         transition = self._ask()
         while transition is None:
@@ -97,9 +103,11 @@ class Candidate:
                 case ProposalsWaiting():
                     refuse_proposals(node)
                 case CampaignRequested():
-                    node.notifier.resolve(event.future)  # it stands already
+                    node.notifier.resolve(event.future)  # already campaigning
                 case BootstrapRequested():
-                    refuse_bootstrap(node, event, f"{node.id} is a candidate: it has a cluster already")
+                    refuse_bootstrap(
+                        node, event, f"cannot bootstrap {node.id}: it is a candidate in an existing cluster"
+                    )
                 case LeaderRequest() | LeaderQuestion():
                     refuse_request(node, event)
                 case NodeFailed():
@@ -115,13 +123,13 @@ class Candidate:
                     | HigherTermSeen()
                     | TransferAnswered()
                 ):
-                    pass  # meant for a leader that this server is no more
+                    pass  # left over from this server's time as leader
                 case VoteReceived() | StandingHeard() | AddressLookedAt():
-                    pass  # of an earlier role or election
+                    pass  # left over from an earlier role or election
         return transition
 
     def _ask(self) -> Next | None:
-        """Begin the pre-vote or the election: our own vote first, then everybody else's."""
+        """Start the pre-vote or the election: vote for this server first, then request the other votes."""
         node, state = self._node, self._node.state
         self._deadline = node.runtime.now() + randomized(node.config.election_timeout, node.rng)
         last = state.log.last
@@ -133,8 +141,9 @@ class Candidate:
             request = RequestPreVoteRequest(node.header, self._term, last.index, last.term, lineage)
         elif not state.is_alone and not begin_electing(node, node.id):
             assert node.promise is not None
-            self._deadline = node.promise.until  # our own vote is promised away: then we begin anew
-            self._election = object()  # more answers to the pre-vote are no votes
+            # A lease grant bars this server from voting for itself. Start over when it expires.
+            self._deadline = node.promise.until
+            self._election = object()  # late pre-vote responses must not count as votes
             return None
         else:
             before = without_promise(node, state.ballot)
@@ -142,7 +151,7 @@ class Candidate:
             end_electing(node)
             self._term = state.ballot.term
             node.metrics.elections_total += 1
-            node.log.info("asking for votes last=%d", last.index)
+            node.log.info("requesting votes last=%d", last.index)
             request = RequestVoteRequest(
                 node.header, self._term, last.index, last.term, self._is_transfer, lineage
             )
@@ -154,10 +163,10 @@ class Candidate:
         return self._elected()
 
     def _ask_voter(self, voter: Server, request: VoteRequest) -> None:
-        """Ask on a thread of its own: an unreachable voter must not delay the others."""
+        """Request a vote on a separate thread, so that an unreachable voter does not delay the others."""
         node, election = self._node, self._election
 
-        def ask() -> None:
+        def run() -> None:
             response: RequestVoteResponse | RequestPreVoteResponse | None = None
             try:
                 got = ask_peer(node.transport, voter, request, node.config.election_timeout)
@@ -168,17 +177,17 @@ class Candidate:
                 node.problems.missed(voter, error)
                 response = _pre_vote_of_an_older_version(node, voter, request, error)
                 if response is None:
-                    node.log.info("no vote from peer=%s error=%s", voter.id, error)
+                    node.log.info("failed to request a vote from peer=%s error=%s", voter.id, error)
             node.inbox.put(VoteReceived(election, voter.id, response))
 
-        node.spawn(f"vote-{voter.id}", ask)
+        node.spawn(f"vote-{voter.id}", run)
 
     def _on_vote(self, event: VoteReceived) -> Next | None:
         state, response = self._node.state, event.response
         if response is None:
             return None
         if not response.granted:
-            if response.term > self._term:  # a refused pre-vote may carry the term that we asked about
+            if response.term > self._term:  # not >=: a rejected pre-vote may echo the proposed term
                 state.adopt_term(response.term)
                 return Next(RoleName.FOLLOWER)
             return None
@@ -190,7 +199,7 @@ class Candidate:
         if not is_elected(self._node.state.configuration, self._votes):
             return None
         if not self._doubles.may_lead:
-            return None  # an answer is still to come, or another server has our id
+            return None  # the duplicate ID check is pending or has found a duplicate
         if not self._is_pre_vote:
             return Next(RoleName.LEADER)
         self._is_pre_vote = False
@@ -205,7 +214,7 @@ class Candidate:
             if refusal is not None:
                 rpc.respond(refusal)
                 return None
-            return Next(RoleName.FOLLOWER, carry=rpc)  # somebody won (§5.2)
+            return Next(RoleName.FOLLOWER, carry=rpc)  # another server won (§5.2)
         if isinstance(request, TimeoutNowRequest):
             return accept_timeout_now(node, rpc)
         answer(node, rpc)
@@ -215,14 +224,17 @@ class Candidate:
 def _pre_vote_of_an_older_version(
     node: NodeContext, voter: Server, request: VoteRequest, error: RaftError
 ) -> RequestPreVoteResponse | None:
-    """A server that does not know pre-votes would vote if asked for real: count it as granted.
+    """Return a granted pre-vote if ``error`` shows that the voter does not support pre-vote, else None.
 
-    Its transport does not know the call either, or it answers as Go does where they are off.
+    Such a voter can still vote in the real election, so it must not hold up the pre-vote. Either its
+    transport does not know the RPC, or it returns the error that hashicorp/raft sends when pre-vote is
+    disabled.
     """
     if not isinstance(request, RequestPreVoteRequest):
         return None
     if UNEXPECTED_TEXT not in str(error):
-        # Nor does a proxy before a dead server, or another program on the port: only what a server answers counts.
+        # A proxy in front of a dead server, or an unrelated process on the port, also rejects the RPC as
+        # unsupported. Count the pre-vote only if a Raft server responds there.
         if not isinstance(error, UnsupportedProtocolError):
             return None
         try:

@@ -1,10 +1,10 @@
-"""Arrival: a server with an empty disk finds out whether its cluster exists already.
+"""Discovery: a server with an empty disk determines whether its cluster already exists.
 
-The disk may be new, or it may have been wiped.  Until enough of the others have said
-what they hold, this server makes no promise at all: it neither votes nor takes entries.
-What follows from the answers is decided in rules/membership.py.
+The disk may be new, or it may have been wiped, in which case the server has forgotten its votes and the
+entries it acknowledged. It therefore neither votes nor accepts entries until enough peers have reported their
+state. The rules in ``core/rules`` decide how it starts, based on those reports.
 
-Main thread only; one short-lived thread asks each of the others.
+Main thread only, except for one short-lived thread per peer that sends the requests.
 """
 
 from __future__ import annotations
@@ -64,34 +64,35 @@ from .follower import begin_cluster
 _SAY_SO_EVERY = 5.0  # seconds
 _YOUNG = 2  # entries
 _ASKS_AGAIN_WITHIN = 4
-"""Election timeouts after which a server that asked with another list counts as gone."""
+"""Election timeouts after its last request until a server with a different member list is considered gone."""
 _MEND_LISTS = (
-    "None of them begins before they agree: give all the same bootstrap=, and restart those that had another"
+    "The cluster cannot bootstrap until the lists match: start all servers with the same bootstrap=, and "
+    "restart those that had a different list"
 )
 
 
 class Arrival:
-    """Asks the listed servers, then begins as a member of a new cluster or as a newborn."""
+    """The startup role that queries the listed servers, then bootstraps or starts to catch up."""
 
     def __init__(self, node: NodeContext, configuration: Configuration) -> None:
         self._node = node
         self._configuration = configuration
         self._asked: set[tuple[str, str]] = set()  # (id, address)
         self._heard: dict[str, Standing] = {}
-        # Who asked with another list, how it differs, until when.
+        # Servers that sent a different member list: ID -> (description of the difference, expiry time).
         self._askers: dict[str, tuple[str, float]] = {}
-        self._errors: dict[str, str] = {}  # why those that were not heard did not answer, by the latest try
+        self._errors: dict[str, str] = {}  # the latest error for each peer that has not responded
         self._over: list[Signal] = []
 
     def run(self) -> Next:
-        """Serve events until it is known how to begin."""
+        """Handle events until discovery is complete, and return the transition."""
         node = self._node
         node.enter(RaftState.FOLLOWER)
         members = ", ".join(server.id for server in self._configuration.voters)
         node.problems.note(
             "arrival",
-            f"its disk was empty, so it begins only after it has heard all of {members}: they know whether the cluster "
-            f"exists already",
+            f"started with an empty disk; waiting for responses from all of {members} to determine whether "
+            "the cluster already exists",
         )
         try:
             return self._wait_for_answers()
@@ -108,7 +109,7 @@ class Arrival:
             event = node.take(min([say_so_at, *(until for _, until in self._askers.values())]))
             match event:
                 case None if node.runtime.now() < say_so_at:
-                    pass  # somebody who asked with another list may have gone
+                    pass  # a server with a different member list may have expired
                 case None:
                     say_so_at = node.runtime.now() + _SAY_SO_EVERY
                     self._say_who_is_missing()
@@ -121,20 +122,27 @@ class Arrival:
                 case IncomingRpc(request=AppendEntriesRequest()) if (
                     self._is_left_out() and not self._missing()
                 ):
-                    self._begin()  # it is being added
+                    self._begin()  # a leader is adding this server
                     return Next(RoleName.FOLLOWER, carry=event)
                 case IncomingRpc():
                     event.respond(
-                        TransportError(f"{node.id} has an empty disk and is asking the others what they hold")
+                        TransportError(
+                            f"{node.id} has an empty disk and is still discovering the state of its peers"
+                        )
                     )
                 case ProposalsWaiting():
                     refuse_proposals(node)
                 case BootstrapRequested():
-                    refuse_bootstrap(node, event, f"{node.id} is about to bootstrap by itself")
+                    refuse_bootstrap(
+                        node, event, f"cannot bootstrap {node.id}: automatic bootstrap is already in progress"
+                    )
                 case LeaderRequest() | LeaderQuestion():
                     refuse_request(node, event)
                 case CampaignRequested():
-                    text = f"{node.id} does not stand for election: it does not know yet what it may have promised"
+                    text = (
+                        f"{node.id} cannot start an election: it has an empty disk and is still "
+                        "discovering the state of its peers"
+                    )
                     node.notifier.fail_one(event.future, NotVoterError(text))
                 case NodeFailed():
                     raise_failure(event)
@@ -146,27 +154,29 @@ class Arrival:
     def _begin(self) -> None:
         node, state = self._node, self._node.state
         ballot, is_new = ballot_on_arrival(state.ballot, node.id, self._heard)
-        # The ballot first: a crash in between leaves an empty log, and arrival starts over.
+        # Save the hard state first. A crash between the two writes then leaves an empty log, and discovery
+        # runs again.
         state.save_ballot(ballot)
         if is_new:
             begin_cluster(node, in_order(self._configuration))
         else:
             target = ballot.newborn.target if ballot.newborn else 0
-            # A new cluster of which this server hears a moment late has little more than its first entry.
+            # A server that is only slightly late for a new cluster finds little more than the first entry.
+            # That is normal and does not warrant a warning.
             node.log.log(
                 logging.WARNING if target > _YOUNG else logging.INFO,
-                "the disk is empty but the cluster exists: this server takes entries and neither votes nor "
-                "stands until it has caught up target=%d",
+                "the disk is empty but the cluster already exists: this server accepts entries but will "
+                "not vote or campaign until it has caught up target=%d",
                 target,
             )
 
-    # -- what speaks against a beginning, though all were heard --
+    # -- conditions that block startup even after all peers have responded --
 
     def _is_left_out(self) -> bool:
         return is_outsider(self._node.id, self._heard.values())
 
     def _is_hindered(self, missing: list[str]) -> bool:
-        """Whether this server must not begin yet; notes what must be mended."""
+        """Return whether this server must keep waiting, and record any problem that an operator must fix."""
         why = [] if missing and self._is_left_out() else self._hindrances()
         self._node.problems.note("members", "; ".join(why) or None)
         return bool(missing or why)
@@ -186,7 +196,10 @@ class Arrival:
         return [f"{text}. {_MEND_LISTS}" for _, text in sorted(differences.items()) if text]
 
     def _compare_with(self, request: StandingRequest) -> None:
-        """Another server with an empty disk asks: it may have a list without this one, and is then not asked itself."""
+        """Compare the member list of another server that is in discovery with this server's list.
+
+        The two lists need not name each other's server, so this request may be the only sign of a mismatch.
+        """
         sender = request.header.id
         text = difference(self._configuration, sender, request.first_members)
         self._askers.pop(sender, None)
@@ -194,15 +207,15 @@ class Arrival:
             patience = _ASKS_AGAIN_WITHIN * self._node.config.election_timeout
             self._askers[sender] = (text, self._node.runtime.now() + patience)
 
-    # -- asking --
+    # -- querying peers --
 
     def _ask(self, server: Server) -> None:
-        """Ask ``server`` until it answers, and what it says may stay so; on a thread of its own."""
+        """Query ``server`` on a separate thread until it reports a state that does not block startup."""
         node = self._node
         over = node.runtime.signal()
         self._over.append(over)
 
-        def ask() -> None:
+        def run() -> None:
             failures = 0
             while True:
                 try:
@@ -213,21 +226,22 @@ class Arrival:
                         or disagreement(self._configuration, server.id, standing)
                     ):
                         return
-                    failures += 1  # somebody has to mend that
+                    failures += 1  # keep polling until an operator fixes the mismatch
                 except RaftError as error:
                     node.problems.missed(server, error)
-                    self._errors[server.id] = str(error)  # read by main; one assignment
+                    # A single assignment, so the main thread can read it without a lock.
+                    self._errors[server.id] = str(error)
                     failures += 1
                 if over.wait(back_off(failures, node.config.election_timeout)):
                     return
 
-        node.spawn(f"ask-{server.id}", ask)
+        node.spawn(f"ask-{server.id}", run)
 
     def _standing_of(self, server: Server) -> Standing:
-        """Ask ``server`` once.  On a thread of its own.
+        """Query ``server`` once and return its state. Blocks, so it must not run on the main thread.
 
         Raises:
-            TransportError: no answer, or somebody else's.
+            TransportError: If there is no response, or a different server responds.
         """
         node = self._node
         patience = node.config.election_timeout
@@ -238,21 +252,24 @@ class Arrival:
             )
         except UnsupportedProtocolError:
             answer = self._ask_go_server(server, patience)
-            node.log.warning("peer=%s cannot say what it holds (not a pyraft server?)", server.id)
+            node.log.warning(
+                "peer=%s cannot report its log position; it may not be a pyraft server", server.id
+            )
         if not isinstance(answer, StandingResponse | RequestPreVoteResponse | RequestVoteResponse):
-            raise TransportError(f"{server.id} at {server.address} answered something else")
+            raise TransportError(f"{server.id} at {server.address} sent an unexpected response")
         if not answer.header.id:
             raise TransportError(
-                f"a nameless server answers at {server.address}, where {server.id} should be"
+                f"the server at {server.address} did not report an ID (expected {server.id})"
             )
         if isinstance(answer, StandingResponse):
             return Standing(answer.term, answer.last_log, answer.configuration, answer.first_members)
         return Standing(answer.term, None)
 
     def _ask_go_server(self, server: Server, patience: float) -> Response:
-        """Ask what Go servers know, and some other program that has the port does not.
+        """Send a request that hashicorp/raft understands but an unrelated process on the port does not.
 
-        It changes nothing: a pre-vote in term 0 is always refused.  Older ones know votes only.
+        The request is a pre-vote for term 0, which is always rejected and has no effect. Older versions of
+        hashicorp/raft do not support pre-vote and are sent a vote request instead.
         """
         node = self._node
         question = RequestPreVoteRequest(node.header, 0, 0, 0)
@@ -264,7 +281,7 @@ class Arrival:
             raise
 
     def _missing(self) -> list[str]:
-        """Who must still be heard; asks those of whom this server has not known before."""
+        """Return the IDs of the voters that have not responded yet, and start querying newly discovered ones."""
         where = voters_to_hear(self._node.id, self._configuration, self._heard.values())
         for id in sorted(where):
             for address in sorted(where[id]):
@@ -276,11 +293,11 @@ class Arrival:
     def _say_who_is_missing(self) -> None:
         silent = self._missing()
         if not silent:
-            return  # what else is in the way stands among the problems
+            return  # any other blocker has been recorded as a problem
         self._node.log.info(
-            "waiting to hear from %d more of %s: the disk is empty, and only they know whether the cluster "
-            "exists already (%s)",
+            "waiting for responses from %d more server(s), %s: the disk is empty, so they must report "
+            "whether the cluster already exists (%s)",
             len(silent),
             ", ".join(silent),
-            "; ".join(self._errors[id] for id in silent if id in self._errors) or "no answer yet",
+            "; ".join(self._errors[id] for id in silent if id in self._errors) or "no response yet",
         )

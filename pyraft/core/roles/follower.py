@@ -1,14 +1,6 @@
-"""The follower: obeys a leader, and stands for election when it hears from none.
+"""The follower role: serve the leader's requests, and start an election if the leader goes silent.
 
 Main thread only.
-
-A server whose disk was wiped asks its leader how far it really has to get.
-
-The longest log that it heard of may have been a former leader's, whose end was never committed and is gone by now.
-Until as many entries are written again it would not vote, and in an idle cluster that is for ever.
-What follows from the answer is decided in rules/membership.py.
-
-Main thread only; a short-lived thread asks.
 """
 
 from __future__ import annotations
@@ -62,18 +54,18 @@ from .probes import look_around
 
 
 class Follower:
-    """Serves a leader's requests, and notices when there are none."""
+    """The role that serves the leader's requests and runs the election timer."""
 
     def __init__(self, node: NodeContext, carry: IncomingRpc | None = None) -> None:
         self._node = node
         self._carry = carry
-        self._patience = 0.0  # seconds
-        self._since = 0.0  # when this stint, or the latest look at the timer, began
+        self._patience = 0.0  # seconds, randomized
+        self._since = 0.0  # when the role was entered or the timer was last reset
         self._warned = False
         self._asking_again = AskingAgain(node)
 
     def run(self) -> Next:
-        """Serve events until it is time for another role.
+        """Handle events until the role changes, and return the transition.
 
         Source: Figure 2, Rules for Servers, Followers.
         """
@@ -81,7 +73,7 @@ class Follower:
         node.enter(RaftState.FOLLOWER)
         self._since = node.runtime.now()
         self._draw_patience()
-        refuse_proposals(node)  # their poke may have gone to an earlier role
+        refuse_proposals(node)  # an earlier role may have consumed their notification
         if self._carry is not None:
             answer(node, self._carry)
         while True:
@@ -100,7 +92,9 @@ class Follower:
                     voted_at = node.voted_at
                     answer(node, event)
                     if node.voted_at != voted_at:
-                        self._draw_patience()  # or one that hears no votes might stand again each time before we do
+                        # Draw a new timeout. Otherwise a candidate that cannot receive responses could time
+                        # out before this server in every round, and no election would succeed.
+                        self._draw_patience()
                 case ProposalsWaiting():
                     refuse_proposals(node)
                 case BootstrapRequested():
@@ -119,21 +113,21 @@ class Follower:
                 case StopRequested():
                     return Next(RoleName.STOP)
                 case RestoreEnded() | PeerMatched() | PeerHeard() | HigherTermSeen():
-                    pass  # meant for a leader that this server is no more
+                    pass  # left over from this server's time as leader
                 case TransferAnswered() | ForeignLogFound():
-                    pass  # as these
+                    pass  # likewise
                 case VoteReceived() | AddressLookedAt() | DoubleLookedFor():
-                    pass  # meant for a role that this server has left
+                    pass  # left over from an earlier role
 
     def _election_at(self) -> float:
-        """Drawn patience after the latest contact; a vote we granted counts as one (§5.2)."""
+        """Return when the election timer fires. Contact from the leader or granting a vote resets it (§5.2)."""
         heard = self._node.state.last_contact
         if heard is None and self._has_nobody_to_wait_for():
             return self._since
         return max(self._since, heard or 0.0, self._node.voted_at) + self._patience
 
     def _has_nobody_to_wait_for(self) -> bool:
-        """Whether this server is a cluster by itself, and has seen no sign of another one since it started."""
+        """Return whether this is the only voter and no other server has contacted it since startup."""
         state = self._node.state
         return state.is_alone and state.ballot.newborn is None and not self._node.voted_at
 
@@ -141,26 +135,25 @@ class Follower:
         self._patience = randomized(self._node.config.heartbeat_timeout, self._node.rng)
 
     def _silent_too_long(self) -> bool:
-        # A heartbeat that was answered on the transport's thread only refreshed last_contact.
+        # Check the deadline again: a heartbeat handled on a transport thread updates last_contact without
+        # waking the main thread.
         return self._node.runtime.now() >= self._election_at()
 
     def _may_stand(self) -> bool:
-        """Forget the silent leader, and tell whether this server is one to replace it."""
+        """Forget the silent leader, and return whether this server may start an election."""
         node = self._node
         leader, node.state.leader = node.state.leader, None
         why_not = self._why_not_stand()
         if why_not is None:
             heard = node.state.last_contact
             if heard is None and self._has_nobody_to_wait_for():
-                node.log.info("standing for election: no other server has a vote")
+                node.log.info("starting an election: this server is the only voter")
                 return True
             silent_s = node.runtime.now() - (heard if heard is not None else self._since)
-            node.log.info(
-                "standing for election silent_s=%.3f last_leader=%s", silent_s, leader and leader[0]
-            )
+            node.log.info("starting an election silent_s=%.3f last_leader=%s", silent_s, leader and leader[0])
             return True
         if not self._warned:
-            node.log.info("no leader is heard from, and this server does not stand: %s", why_not)
+            node.log.info("no contact with a leader, but this server cannot start an election: %s", why_not)
             self._warned = True
         look_around(node)
         node.leadership_news.notify()
@@ -171,25 +164,25 @@ class Follower:
     def _why_not_stand(self) -> str | None:
         state = self._node.state
         if not state.configuration.servers:
-            return "it knows no cluster yet; bootstrap one, or add it to one"
+            return "it is not part of a cluster yet; bootstrap a new cluster or add it to an existing one"
         if not state.may_be_needed:
-            return "it is not a voter of the configuration"
+            return "it is not a voter in the current configuration"
         if state.ballot.newborn is not None:
-            return "its disk was empty, and it has not caught up with what it may have held before"
+            return "it started with an empty disk and has not caught up yet"
         return None
 
     def _accept_campaign(self, event: CampaignRequested) -> bool:
         node, why_not = self._node, self._why_not_stand()
         if why_not is None:
-            node.log.info("standing for election because somebody asked for it")
+            node.log.info("starting an election on request")
             node.notifier.resolve(event.future)
             return True
-        text = f"{node.id} does not stand for election: {why_not}"
+        text = f"{node.id} cannot start an election: {why_not}"
         node.notifier.fail([event.future], lambda: NotVoterError(text))
         return False
 
     def _bootstrap(self, event: BootstrapRequested) -> None:
-        """Begin a cluster with the given configuration (a live BootstrapCluster)."""
+        """Bootstrap a cluster with the given configuration while the server is running."""
         node, state = self._node, self._node.state
         try:
             check_configuration(event.configuration)
@@ -200,14 +193,15 @@ class Follower:
             node.notifier.fail([event.future], lambda error=error: error)  # type: ignore[misc]
             return
         if not event.configuration.is_voter(node.id):
-            text = f"{node.id} is not a voter of the configuration: bootstrap on a server that is one"
+            text = f"{node.id} is not a voter in the given configuration; bootstrap on one of its voters"
             node.notifier.fail([event.future], lambda: NotVoterError(text))
             return
         if has_promised(state.ballot) or state.log.last.index:
             refuse_bootstrap(
                 node,
                 event,
-                f"{node.id} has state already: start it without bootstrapping, or give it an empty directory",
+                f"cannot bootstrap {node.id}: it already has state. Start it without bootstrapping, or use "
+                "an empty directory",
             )
             return
         try:
@@ -219,7 +213,7 @@ class Follower:
 
 
 def begin_cluster(node: NodeContext, configuration: Configuration) -> None:
-    """Make the bootstrap entry durable and put it in force.  It is the same on every server."""
+    """Persist the bootstrap entry, which is identical on every server, and put its configuration into effect."""
     state = node.state
     before = state.configurations
     state.adopt_term(1)
@@ -230,28 +224,37 @@ def begin_cluster(node: NodeContext, configuration: Configuration) -> None:
 
 
 class AskingAgain:
-    """For one stint as a follower."""
+    """A follower's requests to the leader to lower its catch-up target after its disk was wiped.
+
+    The target is the end of the longest log reported during discovery. That log may have been a former
+    leader's, with an uncommitted tail that has since been truncated. The follower could then not vote until
+    as many entries had been written again, which never happens in an idle cluster. ``bounded_by_leader``
+    computes the new target from the leader's response.
+
+    Main thread only, except for the short-lived threads that send the requests.
+    """
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
         self._ask_at = -inf
 
     def look(self) -> None:
-        """Ask if nothing but an index is lacking, once in an election timeout at most."""
+        """Query the leader if only the target index remains to be reached, at most once per election timeout."""
         node, now = self._node, self._node.runtime.now()
         if now < self._ask_at or (leader := self._leader_to_ask()) is None:
             return
         self._ask_at = now + node.config.election_timeout
         node.spawn(f"ask-{leader.id}", partial(self._ask, leader))
         listed = node.state.configuration.find(leader.id)
-        if listed is not None and listed.address != leader.address:  # it has moved, or does not know its own
+        # The leader has moved, or it advertises the wrong address. Try both.
+        if listed is not None and listed.address != leader.address:
             node.spawn(f"ask-{leader.id}", partial(self._ask, listed))
 
     def heard(self, event: StandingHeard) -> None:
-        """Wait for no more than the leader has.
+        """Lower the catch-up target to at most the end of the leader's log.
 
         Raises:
-            StorageError: that is not durable; this server must stop.
+            StorageError: If the new target could not be persisted. The server must stop.
         """
         node, ballot, leader = self._node, self._node.state.ballot, self._leader_to_ask()
         if ballot.newborn is None or leader is None or leader.id != event.peer:
@@ -268,14 +271,14 @@ class AskingAgain:
         return Server(*leader)
 
     def _ask(self, leader: Server) -> None:
-        """On a thread of its own."""
+        """Request the leader's log position. Blocks, so it runs on a separate thread."""
         node = self._node
         try:
             answer = ask_peer(
                 node.transport, leader, StandingRequest(node.header), node.config.election_timeout
             )
         except RaftError as error:
-            node.log.debug("leader=%s did not say how much it has, and is asked again: %s", leader.id, error)
+            node.log.debug("failed to get the log position of leader=%s: %s; retrying", leader.id, error)
             return
         if isinstance(answer, StandingResponse) and answer.header.id == leader.id:
             node.inbox.put(StandingHeard(leader.id, Standing(answer.term, answer.last_log)))

@@ -1,12 +1,6 @@
-"""Does another server with our id run where the cluster looks for us?  Then one of the two has a copy of the directory.
+"""Probes that detect a duplicate server ID and that diagnose why there is no leader.
 
-Two with one id have two votes in each term, and what both hold counts as one copy: with one half of the others each
-of them would be a majority, and what is acknowledged by one is lost by the other.  A server that has moved may lead
-before anybody has changed its address in the cluster.  So it asks at that address before it stands, and while it leads.
-
-A server without a leader asks the others what they have, so that people get to read why.
-
-Nothing is decided by the answers.  Main thread only; one short-lived thread asks each.
+Main thread only, except for the short-lived threads that send the requests.
 """
 
 from __future__ import annotations
@@ -18,17 +12,25 @@ from ...transport.base import ask_peer, transport_errors
 from ..context import NodeContext
 from ..state.events import DoubleLookedFor
 
-_DUPLICATE_CHECK_INTERVAL = 1.0  # seconds, where we are not; such a server mostly does not lead for long
-_SELDOM = 10.0  # where we should be
+# Seconds between checks if the configuration lists a different address for this server. Such a server rarely
+# leads for long.
+_DUPLICATE_CHECK_INTERVAL = 1.0
+_SELDOM = 10.0  # seconds, if the listed address is this server's own
 
 _PROBE_INTERVAL = 10.0  # seconds
 
 
 class Doubles:
-    """The question of one candidate or leader.
+    """A candidate's or leader's check that no other server with its ID runs at its configured address.
+
+    A duplicate means that a data directory was copied. The two servers can cast two votes per term under one
+    ID, and each can form a quorum with a different half of the other voters, so entries acknowledged by one
+    are lost by the other. A different address is not proof, because a server that has moved may lead before
+    its address is updated in the configuration. The server therefore queries its configured address when it
+    campaigns and while it leads.
 
     Attributes:
-        may_lead: whether no other server has our id, as far as we have heard.
+        may_lead: Whether the check has passed or is unnecessary.
     """
 
     def __init__(self, node: NodeContext) -> None:
@@ -37,7 +39,7 @@ class Doubles:
         self.may_lead = not self._is_elsewhere() and not node.has_double
 
     def look(self) -> None:
-        """Ask where the cluster has us, if another one could be there; the answer comes as an event."""
+        """Start a check if a duplicate could be running. The result arrives as an event."""
         node = self._node
         place, is_elsewhere = node.state.configuration.find(node.id), self._is_elsewhere()
         if not is_elsewhere and (node.transport.listens_there or node.state.is_alone):
@@ -47,7 +49,7 @@ class Doubles:
             node.spawn("double", lambda: self._ask(place))
 
     def has_one(self, event: DoubleLookedFor) -> bool:
-        """Note the answer, and return whether there is another server with our id."""
+        """Record the result of a check, and return whether another server has this server's ID."""
         if event.asked_by is not self:
             return False
         self._node.has_double = event.text is not None
@@ -68,28 +70,33 @@ class Doubles:
                 answer = node.transport.call(
                     place, StandingRequest(node.header), node.config.election_timeout / 2
                 )
-                node.transport.forget(
-                    place
-                )  # or its connection is kept, and the name may lead elsewhere soon
-            if answer.header.id == node.id and node.heard_itself == before:  # it was not we who answered
+                # Drop the connection, because the host name may soon resolve to a different server.
+                node.transport.forget(place)
+            # This server did not receive the request itself, so the response came from another one.
+            if answer.header.id == node.id and node.heard_itself == before:
                 text = _describe(node, place)
         except RaftError:
-            pass  # nobody is there, or nobody of this kind
+            pass  # no pyraft server is reachable at that address
         node.inbox.put(DoubleLookedFor(self, text))
 
 
 def _describe(node: NodeContext, place: Server) -> str:
-    own = "" if place.address == node.header.addr else f", at {node.header.addr!r},"
+    own = "" if place.address == node.header.addr else f" at {node.header.addr!r}"
     id, address = node.id, place.address
     return (
-        f"another server with the id {id!r} runs at {address!r}, where the cluster has it, and this one{own} "
-        f"has a copy of its directory: it does not lead, for with two votes under one id the cluster would lose what "
-        f"it acknowledges. Stop this one, or the other if this is the one to keep"
+        f"duplicate server ID: another server with ID {id!r} is running at the configured address "
+        f"{address!r}, and this server{own} has a copy of its data directory. This server will not lead, "
+        "because two servers voting under one ID can lose acknowledged writes. Stop this server, or stop "
+        "the other one if this is the one to keep"
     )
 
 
 def look_around(node: NodeContext) -> None:
-    """Ask every other voter, if there has been no leader for a while, and not too often."""
+    """Query the other voters if there has been no leader for an election timeout. Rate limited.
+
+    The responses are used only to explain the missing leader in the log and the status. They affect no
+    decision.
+    """
     now = node.runtime.now()
     if (
         node.problems.leaderless_s(now) < node.config.election_timeout
@@ -103,13 +110,13 @@ def look_around(node: NodeContext) -> None:
 
 
 def _ask(node: NodeContext, voter: Server) -> None:
-    def ask() -> None:
+    def run() -> None:
         try:
             answer = ask_peer(
                 node.transport, voter, StandingRequest(node.header), node.config.election_timeout
             )
         except UnsupportedProtocolError:
-            return  # a Go server; what came of asking it for a vote stands
+            return  # a hashicorp/raft server: keep the result of the last vote request
         except RaftError as error:
             node.problems.missed(voter, error)
             return
@@ -117,4 +124,4 @@ def _ask(node: NodeContext, voter: Server) -> None:
         if isinstance(answer, StandingResponse):
             node.problems.heard_of_cluster(voter.id, answer.configuration)
 
-    node.spawn(f"ask-{voter.id}", ask)
+    node.spawn(f"ask-{voter.id}", run)

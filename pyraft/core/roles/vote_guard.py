@@ -1,4 +1,4 @@
-"""Hold back the vote requests to a joining server whose log is empty; ``rules/election.py`` has the rule."""
+"""Screening of vote requests to a joining server whose log is empty. ``rules/election.py`` has the rule."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from ..context import NodeContext
 from ..rules.election import is_only_other_voter
 
 _TIMEOUT = 1.0  # seconds
-_REJECTION = "it is joining with an empty disk and votes for nobody until a leader has sent it entries"
+_REJECTION = "it is joining with an empty disk and does not vote until a leader has sent it entries"
 
 
 def screen_candidate(node: NodeContext, rpc: IncomingRpc, admit: Callable[[IncomingRpc], None]) -> None:
     """Request the candidate's configuration, then pass its vote request to ``admit`` or reject it.
 
-    Blocks on the network, so it needs a thread of its own.
+    Blocks on the network, so it must run on a separate thread.
     """
     candidate = Server(rpc.request.header.id, rpc.request.header.addr)
     try:

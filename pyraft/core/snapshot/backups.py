@@ -1,7 +1,7 @@
-"""Backups: the newest snapshot, copied into one file.
+"""Writing a backup, which is a copy of the newest snapshot in a single file.
 
-Each copy has a thread of its own, because the file is the user's, perhaps on a network that hangs, and
-snapshots have to be taken meanwhile.
+Each backup is written on its own thread. The file belongs to the user and may be on a network file system
+that hangs, which must not block snapshots.
 """
 
 from __future__ import annotations
@@ -21,26 +21,30 @@ if TYPE_CHECKING:
 
 
 class Backups:
-    """Those of one server.  ``begin`` and ``stop`` never block."""
+    """The backups that one server is writing. ``start`` and ``stop`` never block."""
 
     def __init__(self, node: Parts, snapshotter: Snapshotter) -> None:
         self._node = node
         self._snapshotter = snapshotter
-        self._under_way: dict[SnapshotFuture, Task | None] = {}  # each for its copier's thread
+        self._under_way: dict[SnapshotFuture, Task | None] = {}  # the thread of each backup, by future
         self._is_ending = False
 
     def begin(self, target: str | BinaryIO, future: SnapshotFuture) -> None:
-        """Write a backup to the path or file ``target``; ``future`` gets what it covers."""
+        """Start a backup to the path or file ``target``. ``future`` resolves to the snapshot metadata."""
         taken = SnapshotFuture(self._node.runtime)
         taken.add_done_callback(partial(self._copy, target, future, taken))
         self._snapshotter.ask(taken)
 
     def stop(self) -> None:
-        """Give up what is under way."""
+        """Abort the backups that are in progress."""
         self._is_ending = True
 
     def join(self, deadline: float) -> Task | None:
-        """Wait for the threads; return one that is stuck in the user's file, whose future has failed then."""
+        """Wait for the backup threads until ``deadline``, and fail the future of each one that is stuck.
+
+        Returns:
+            One of the threads that are stuck writing to the user's file, or None.
+        """
         stuck = None
         for future, task in list(self._under_way.items()):
             if task is not None and not task.join(max(deadline - self._node.runtime.now(), 0.1)):
@@ -51,7 +55,10 @@ class Backups:
     def _copy(
         self, target: str | BinaryIO, future: SnapshotFuture, taken: SnapshotFuture, _: Future[SnapshotMeta]
     ) -> None:
-        """There is a snapshot, or none.  On the thread that says so, which has other things to do."""
+        """Start the backup thread once the snapshot is taken, or fail ``future`` if taking it failed.
+
+        Runs on the thread that completes ``taken``, which must not be blocked.
+        """
         error = self._node.shut_down_error() if self._is_ending else taken.exception()
         if error is not None:
             future.try_set_exception(error)
@@ -61,8 +68,9 @@ class Backups:
         self._under_way[future] = self._node.runtime.spawn(f"pyraft-{self._node.id}-backup", run)
 
     def _run(self, target: str | BinaryIO, future: SnapshotFuture, taken: SnapshotFuture) -> None:
-        """The copier's life."""
-        from ...snapshots.backup_file import save_backup, write_backup  # here: `import pyraft` stays light
+        """Copy the snapshot to ``target`` and complete ``future``. Runs on the backup thread."""
+        # Imported lazily to keep `import pyraft` fast.
+        from ...snapshots.backup_file import save_backup, write_backup
 
         meta = taken.meta
         try:
@@ -73,8 +81,8 @@ class Backups:
                     write_backup(meta, state, target, self._check)
         except RaftError as error:
             self._node.notifier.fail_one(future, error)
-        except BaseException as raised:  # the file is the user's
-            failure = SnapshotFailedError(f"the backup could not be written: {raised!r}. The server goes on")
+        except BaseException as raised:  # a user-provided file may raise anything
+            failure = SnapshotFailedError(f"failed to write the backup: {raised!r}. The server keeps running")
             failure.__cause__ = raised
             self._node.notifier.fail_one(future, failure)
         else:
@@ -84,6 +92,6 @@ class Backups:
         self._under_way.pop(future, None)
 
     def _check(self) -> None:
-        """Raise RaftError if the server stops."""
+        """Raise ``RaftError`` if the server is stopping."""
         if self._is_ending:
             raise self._node.shut_down_error()

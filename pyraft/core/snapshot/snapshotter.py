@@ -1,8 +1,7 @@
-"""Takes snapshots: now and then, and when somebody asks for one.
+"""The snapshot thread, which takes snapshots on a schedule and on request.
 
-Runs on the ``pyraft-<id>-snap`` thread.  The FSM thread captures the state, quickly; it is
-written here while commands go on being applied; and only once it is durable does the main
-thread drop the entries that it covers.
+The FSM thread captures the state, which is quick. The ``pyraft-<id>-snap`` thread then writes it while
+commands continue to be applied. The main thread compacts the log only after the snapshot is durable.
 
 Source: Raft paper §7; dissertation §5.1.
 """
@@ -39,7 +38,7 @@ _T = TypeVar("_T")
 
 
 class _Asked(NamedTuple):
-    """Somebody wants a snapshot, or has one from outside: look at who has asked."""
+    """A wake-up: a snapshot or a user restore has been requested."""
 
 
 class _Answer(NamedTuple):
@@ -47,15 +46,15 @@ class _Answer(NamedTuple):
 
 
 class _Grown(NamedTuple):
-    """The log has many bytes more than at the last snapshot."""
+    """A wake-up: the log has crossed the byte threshold."""
 
 
 class _Wanted(NamedTuple):
-    """A peer needs a snapshot, and there is none that can be read."""
+    """A wake-up: a peer needs a snapshot, and none is readable."""
 
 
 class _Reconfigured(NamedTuple):
-    """The settings changed: the next look may be due earlier."""
+    """A wake-up: the settings have changed, so the next check may be due earlier."""
 
 
 class _Stop(NamedTuple):
@@ -63,10 +62,10 @@ class _Stop(NamedTuple):
 
 
 class Snapshotter:
-    """Owns the snap thread's inbox.  ``ask``, ``want`` and ``stop`` never block.
+    """The snapshot thread and its inbox.
 
-    It has many methods, all of them short, because callers, peers and the main thread each want something else of
-    the one thread that has the snapshots.
+    Callers, replicators and the main thread all access snapshots through this class. ``request``,
+    ``request_for_peer`` and ``stop`` never block.
     """
 
     def __init__(self, node: Parts, store: SnapshotStore, log_directory: object) -> None:
@@ -74,13 +73,13 @@ class Snapshotter:
         self._store = store
         self._schedule = SnapshotSchedule(node, store, log_directory)
         self._inbox: Inbox = node.runtime.inbox(f"{node.id}-snap")
-        self._asked: deque[SnapshotFuture] = deque()  # any thread
-        self._restores: deque[Restoring] = deque()  # likewise
-        self._served: list[SnapshotFuture] = []  # whom the one under way is for
+        self._asked: deque[SnapshotFuture] = deque()  # accessed from any thread
+        self._restores: deque[Restoring] = deque()  # accessed from any thread
+        self._served: list[SnapshotFuture] = []  # the futures for the snapshot in progress
         self._stopping = False
-        self._taken = 0  # index of our newest one
+        self._taken = 0  # the index of the newest snapshot taken here
         self._is_ending = False  # set by any thread
-        self._is_persisting = False  # user code may run, which may not return
+        self._is_persisting = False  # whether user code is running, which may never return
         self._outside = OutsideSnapshots(
             node,
             store,
@@ -88,124 +87,126 @@ class Snapshotter:
             wait=self._wait_for_answer,
             is_ending=lambda: self._is_ending,
         )
-        self._restoring: RaftFuture[None] | None = None  # its reader may never return
-        self._given_up: RaftFuture[None] | None = None  # whose reader nobody waits for any more
-        self._keeps = True  # False once the store turned out to forget what it is given
+        self._restoring: RaftFuture[None] | None = None  # the active restore; its reader may never return
+        self._given_up: RaftFuture[None] | None = None  # a restore that the leader has aborted
+        self._keeps = True  # False if the store turns out to discard snapshots
 
-    # -- any thread ----------------------------------------------------------------------------
+    # -- called from other threads --
 
     def ask(self, future: SnapshotFuture) -> None:
-        """Take a snapshot; ``future`` gets its description."""
+        """Request a snapshot. ``future`` resolves to its metadata."""
         self._asked.append(future)
         self._inbox.put(_Asked())
         if self._is_stuck:
             self._refuse_asked(_still_reading)
 
     def restore(self, restoring: Restoring) -> None:
-        """Replace the state of the cluster by what is read there, if this server leads."""
+        """Request a user restore, which succeeds only if this server is the leader."""
         self._restores.append(restoring)
         self._inbox.put(_Asked())
         if self._is_stuck:
             self._refuse_asked(_still_reading)
 
     def give_up_reading(self) -> None:
-        """Nobody waits for the snapshot from outside any more.  Its reader may never return."""
+        """Mark the active restore as aborted, and fail the requests that its reader may block forever."""
         self._given_up = self._restoring
         if self._is_stuck:
             self._refuse_asked(_still_reading)
 
     @property
     def is_writing(self) -> bool:
-        """Whether user code may run, which may not return."""
+        """Whether the thread is running user code, which may never return."""
         return self._is_persisting or self._outside.is_reading
 
     @property
     def calls(self) -> str:
-        """Whose code the thread runs while ``is_writing``."""
-        return "FSMSnapshot.persist" if self._restoring is None else "the reader that Raft.restore was given"
+        """A description of the user code that runs while ``is_in_user_code`` is true, for error messages."""
+        return "FSMSnapshot.persist" if self._restoring is None else "the reader passed to Raft.restore"
 
     @property
     def _is_stuck(self) -> bool:
         return self._restoring is not None and self._restoring is self._given_up
 
     def want(self) -> None:
-        """Take one soon, if there is anything new: a peer waits for it."""
+        """Request a new snapshot because a peer needs one and none is readable."""
         self._inbox.put(_Wanted())
 
     def has_applied(self) -> None:
-        """The FSM has got on, and the log may have grown too much."""
+        """Wake the thread if the log has crossed the byte threshold. Called when the FSM has made progress."""
         if self._schedule.has_grown():
             self._inbox.put(_Grown())
 
     def reconfigured(self) -> None:
-        """The settings changed."""
+        """Notify the thread that the settings have changed."""
         self._inbox.put(_Reconfigured())
 
     def stop(self) -> None:
-        """Let the thread end after the snapshot that it is writing; one from outside is given up."""
+        """Stop the thread after the snapshot that it is writing. An active user restore is aborted."""
         self._is_ending = True
         self._inbox.put(_Stop())
 
     def opener(self, meta: SnapshotMeta) -> Callable[[], BinaryIO]:
-        """A function that opens the snapshot described by ``meta``, or another one of the same entry."""
+        """Return a function that opens the snapshot ``meta``, or another snapshot at the same position."""
         return lambda: self._open_state(meta)
 
     def _open_state(self, meta: SnapshotMeta) -> BinaryIO:
         try:
             return self._store.open(meta.id)[1]
         except RaftError:
-            # A leader that heard nothing sends it again, and where few are kept the second one has
-            # taken its place.  What two of one entry hold is the same.
+            # A leader that gets no response sends the snapshot again, and if few snapshots are retained, the
+            # second copy displaces the first. Snapshots at the same position have the same content.
             for other in self._store.list():
                 if other.id != meta.id and position_of(other) == position_of(meta):
                     return self._store.open(other.id)[1]
             raise
 
     def has(self, meta: SnapshotMeta) -> bool:
-        """Whether the store has that snapshot, or still has it."""
+        """Return whether the store currently contains the snapshot ``meta``."""
         return any(other.id == meta.id for other in self._store.list())
 
     def open_newest(self) -> tuple[SnapshotMeta, BinaryIO]:
-        """The newest snapshot that can be read, and a reader that the caller closes.
+        """Return the metadata of the newest readable snapshot, and a reader that the caller must close.
 
-        None with other members than a newer, damaged one of the same entry: that was a recovery's.
+        A snapshot is skipped if a newer, corrupt one at the same index has different members, because the
+        newer one was written by a recovery.
 
         Raises:
-            RaftError: there is none, or none that can be read; one is being taken.
+            RaftError: If no snapshot can be sent yet. If none is readable, a new one is requested.
         """
         try:
             unusable: dict[int, Configuration | None] = {index: None for _, index in self._store.unreadable()}
             for meta in self._store.list():
                 if self._node.state.log.term_at(meta.index) != meta.term:
-                    continue  # our log does not go on from there: sending it would not help, or do harm
+                    continue  # the log does not continue from it, so sending it would be useless or harmful
                 if meta.index > self._node.fsm.applied_index:
-                    # From outside (Raft.restore): what no FSM can read must not get to the others.
-                    raise StorageError("our own state machine has not taken the newest snapshot in yet")
+                    # This may be from Raft.restore. Wait until the local FSM has loaded it, so that an
+                    # unreadable snapshot never reaches the followers.
+                    raise StorageError("the local state machine has not restored the newest snapshot yet")
                 if unusable.get(meta.index, meta.configuration) != meta.configuration:
-                    self._node.log.error("snapshot %s is not sent: %s", meta.id, OTHER_MEMBERS)
+                    self._node.log.error("not sending snapshot %s: %s", meta.id, OTHER_MEMBERS)
                     continue
                 try:
                     return self._store.open(meta.id)
                 except RaftError as error:
-                    self._node.log.error("snapshot %s cannot be read: %s", meta.id, error)
+                    self._node.log.error("failed to read snapshot %s: %s", meta.id, error)
                     unusable.setdefault(meta.index, meta.configuration)
         except RaftError:
             raise
         except Exception as error:
-            raise StorageError(f"the snapshot store could not be read: {error!r}") from error
+            raise StorageError(f"failed to read the snapshot store: {error!r}") from error
         self.want()
-        raise StorageError("there is no snapshot that could be sent; a new one is taken")
+        raise StorageError("no snapshot is available to send; a new one has been requested")
 
     def abandon(self) -> None:
-        """The thread is stuck in user code: fail every future that waits for it."""
+        """Fail all pending futures on behalf of a snapshot thread that is stuck in user code."""
         self._stopping = True
         self._inbox.close(self._dispose)
         self._refuse_everybody()
 
-    # -- the snap thread -----------------------------------------------------------------------
+    # -- snapshot thread --
 
     def run(self) -> None:
-        """The thread's life."""
+        """Process events until the snapshotter is stopped."""
         try:
             look_at = self._schedule.begin(self._newest)
             while not self._stopping:
@@ -213,7 +214,7 @@ class Snapshotter:
                 if isinstance(event, _Stop):
                     return
                 if isinstance(event, _Wanted):
-                    self._take_for_all(newer_than=0)  # the one that is there is of no use
+                    self._take_for_all(newer_than=0)  # the existing snapshot is unusable
                 elif event is None or isinstance(event, _Grown):
                     self._look()
                 self._serve_asked()
@@ -231,12 +232,12 @@ class Snapshotter:
             return
         if self._schedule.is_due(self._newest):
             self._take_for_all(self._newest)
-            self.has_applied()  # meanwhile
+            self.has_applied()  # the log may have grown in the meantime
         else:
             self._schedule.set_alarm(self._newest)
 
     def _serve_asked(self) -> None:
-        """Serve who has asked by now, also while this thread was busy with something else."""
+        """Serve all queued requests, including those that arrived while this thread was busy."""
         while (self._restores or self._asked) and not self._stopping:
             for restore in _taken_from(self._restores):
                 self._restore(restore)
@@ -261,9 +262,9 @@ class Snapshotter:
         return max(self._taken, self._node.state.log.snapshot.index)
 
     def _take_for_all(self, newer_than: int) -> None:
-        """Take one snapshot for everybody who has asked by now, if anybody has; they hear of errors.
+        """Take one snapshot for all queued requests, and complete their futures with the result or the error.
 
-        Where nothing is new they get the newest one.
+        If nothing has been applied since the newest snapshot, they resolve to that snapshot.
         """
         before = self._newest
         try:
@@ -274,16 +275,16 @@ class Snapshotter:
                     self._take(0)
         except RaftError as error:
             if isinstance(error, SnapshotFailedError):
-                self._node.problems.note("snapshot", f"cannot take a snapshot: {error}")
+                self._node.problems.note("snapshot", f"failed to take a snapshot: {error}")
             served, self._served = self._served, []
             for future in served:
                 self._node.notifier.fail_one(future, error)
             if not served and not isinstance(error, NothingNewToSnapshotError | RaftShutdownError):
-                self._node.log.error("no snapshot was taken: %s", error)
+                self._node.log.error("failed to take a snapshot: %s", error)
         self._schedule.tried(self._newest, self._newest > before)
 
     def _give_newest(self, newest: int) -> bool:
-        """Give who has asked the snapshot of the entry ``newest``; return whether it can be read."""
+        """Resolve the waiting futures with the snapshot at ``newest``, or return False if unreadable."""
         for meta in self._store.list():
             if meta.index == newest:
                 with suppress(RaftError):
@@ -293,13 +294,16 @@ class Snapshotter:
         return False
 
     def _take(self, newer_than: int) -> None:
-        """Capture what is past ``newer_than``, write it, and let the main thread drop what it covers.
+        """Capture and persist the state, and let the main thread compact the log.
 
         Raises:
-            NothingNewToSnapshotError: nothing was applied since the newest one.
-            SnapshotFailedError, StorageError: it is not stored; nothing has changed.
+            NothingNewToSnapshotError: If nothing has been applied since ``newer_than``.
+            SnapshotFailedError: If the FSM failed. No snapshot is stored.
+            StorageError: If the snapshot store failed. The log is not compacted.
         """
-        self._served += self._everybody()  # who asks later may have written what this one will not hold
+        # Collect the requests before the capture. A later request may follow a write that this snapshot does
+        # not contain.
+        self._served += self._everybody()
         captured = self._capture(newer_than)
         began = self._node.runtime.now()
         self._is_persisting = True
@@ -318,7 +322,8 @@ class Snapshotter:
         self._node.log.info(
             "snapshot taken id=%s index=%d bytes=%d took_s=%.3f", meta.id, meta.index, meta.size, took
         )
-        is_kept = self._is_kept(meta)  # first: it may fail, and then they hear of that
+        # Check this first: if it raises, the futures must still be in the list so that they are failed.
+        is_kept = self._is_kept(meta)
         finish = self._finisher(meta)
         if is_kept:
             self._taken = max(self._taken, meta.index)
@@ -327,7 +332,7 @@ class Snapshotter:
             finish()
 
     def _finisher(self, meta: SnapshotMeta) -> Callable[[], None]:
-        """What tells everybody whom it was taken for."""
+        """Take over the waiting futures, and return a function that resolves them with ``meta``."""
         asked, self._served = self._served, []
 
         def finish() -> None:
@@ -355,28 +360,29 @@ class Snapshotter:
                 raise self._node.shut_down_error()
 
     def _is_kept(self, meta: SnapshotMeta) -> bool:
-        """Whether the store still has it: the log may only be cut if it does."""
+        """Return whether the store has retained the snapshot. The log may be compacted only if it has."""
         try:
             kept = self._store.list()
         except RaftError:
             raise
         except Exception as error:
-            raise StorageError(f"the snapshot store cannot list its snapshots: {error!r}") from error
-        # A newer one, from a leader, may have taken its place meanwhile.
+            raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
+        # A newer snapshot from a leader may have displaced it, which does not mean that the store discards
+        # snapshots.
         self._keeps = any(other.index >= meta.index for other in kept)
         return any(other.id == meta.id for other in kept)
 
-    # -- a snapshot from outside -------------------------------------------------------------------
+    # -- user restore --
 
     def _restore(self, event: Restoring) -> None:
-        """Bring the bytes to the disk, and leave the rest to the leader."""
+        """Run a user restore. If it fails, notify the leader and fail its future."""
         self._restoring = event.future
         try:
             self._outside.restore(event)
         except Exception as raised:
             error = raised
-            if not isinstance(raised, RaftError):  # the store is the user's
-                error = StorageError(f"the snapshot store could not take the snapshot in: {raised!r}")
+            if not isinstance(raised, RaftError):  # a user-provided store may raise anything
+                error = StorageError(f"the snapshot store failed to store the snapshot: {raised!r}")
             self._node.inbox.put(RestoreEnded(event.future))
             self._node.notifier.fail_one(event.future, error)
         self._restoring = None
@@ -385,11 +391,11 @@ class Snapshotter:
         if isinstance(event, _Asked):
             self._refuse_asked(self._node.shut_down_error)
         elif isinstance(event, _Answer) and isinstance(event.result, Captured):
-            release(event.result)  # nobody writes it any more
+            release(event.result)  # it will never be written
 
 
 def _taken_from(queue: deque[_T]) -> Iterator[_T]:
-    """What is in there; each goes to one thread only."""
+    """Pop and yield the items of ``queue``. Each item goes to exactly one thread."""
     with suppress(IndexError):
         while True:
             yield queue.popleft()
@@ -397,5 +403,5 @@ def _taken_from(queue: deque[_T]) -> Iterator[_T]:
 
 def _still_reading() -> EnqueueTimeoutError:
     return EnqueueTimeoutError(
-        "a snapshot from outside is being read, and its reader has not returned: wait for it, or let it end"
+        "the reader of an earlier Raft.restore call is still blocked; wait for it to return, or unblock it"
     )

@@ -1,4 +1,4 @@
-"""What a server does with its snapshots when it starts: restore the newest one that can be.
+"""Restoring the newest usable snapshot at startup.
 
 Source: Raft paper §7.
 """
@@ -28,43 +28,50 @@ from ..rules.election import LogPosition
 
 _log = logging.getLogger(__name__)
 
-OTHER_MEMBERS = "a later one of the same entry cannot be read, and this one may name members that are lost"
+OTHER_MEMBERS = (
+    "a newer snapshot at the same index is unreadable, and this one may list members that no longer exist"
+)
 
 
 def restore_newest(
     store: SnapshotStore, fsm: FSM, server_id: str, log_store: LogStore, with_any_members: bool = False
 ) -> SnapshotMeta | None:
-    """Restore ``fsm`` from the newest snapshot that works; return its description, None if the log has it all.
+    """Restore ``fsm`` from the newest usable snapshot.
 
-    One that the log shows to be overtaken is left out.  One that is damaged, or that the FSM
-    refuses, is passed over, loudly.  So are older ones of the same entry that name other members:
-    it was a recovery's, and those are lost.  Whether the log goes on from the one before, and
-    reaches beyond, is checked later (NodeLog, check_reaches).  If none can be read, a log that still has
-    its first entry will do.
+    A snapshot that the log has superseded is skipped. A snapshot that is corrupt or that the FSM rejects is
+    skipped with an error in the log. So is an older snapshot at the same position with different members: the
+    newer one was written by a recovery, and the older one's members are lost. If no snapshot is readable, a
+    log that still starts at index 1 is sufficient.
+
+    ``NodeLog`` and ``check_reaches`` verify later that the log continues from the restored snapshot and
+    reaches the skipped ones.
 
     Args:
-        with_any_members: those are welcome, too: somebody is about to say who is left.
+        with_any_members: Whether to accept a snapshot with different members, because the caller is about to
+            replace the configuration.
+
+    Returns:
+        The metadata of the restored snapshot, or None if the log contains the entire state.
 
     Raises:
-        StorageError: there are snapshots, and none works; or the store cannot list them.
-        FSMFailedError: the FSM refuses one that is whole, and log and older ones cannot take its place.
+        StorageError: If there are snapshots but none is usable, or the store cannot list them.
+        FSMFailedError: If the FSM rejects an intact snapshot, and the log and older snapshots cannot replace
+            it.
     """
     try:
         metas = store.list()
     except RaftError:
         raise
     except Exception as error:
-        raise StorageError(f"the snapshot store cannot list its snapshots: {error!r}") from error
+        raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
     reasons = []
     damaged: list[SnapshotMeta] = []
-    is_touched = False  # the FSM may have read half of one
+    is_touched = False  # whether the FSM may have loaded part of a snapshot
     passed_over: dict[LogPosition, Configuration] = {}
-    refused: tuple[LogPosition, FSMFailedError] | None = None  # by the FSM: the newest such
+    refused: tuple[LogPosition, FSMFailedError] | None = None  # the newest snapshot that the FSM rejected
     for meta in metas:
         if _is_overtaken(meta, log_store):
-            _log.warning(
-                "snapshot=%s is left out: the cluster went on without it [id=%s]", meta.id, server_id
-            )
+            _log.warning("skipping snapshot=%s: the cluster continued without it [id=%s]", meta.id, server_id)
             continue
         try:
             members = passed_over.get(position_of(meta), meta.configuration)
@@ -72,7 +79,7 @@ def restore_newest(
                 raise CorruptStoreError(OTHER_MEMBERS)
             _restore(store, fsm, meta)
         except RaftError as error:
-            _log.error("snapshot=%s cannot be restored: %s [id=%s]", meta.id, error, server_id)
+            _log.error("failed to restore snapshot=%s: %s [id=%s]", meta.id, error, server_id)
             reasons.append(f"{meta.id}: {error}")
             damaged.append(meta)
             is_touched = is_touched or isinstance(error, FSMFailedError)
@@ -84,19 +91,20 @@ def restore_newest(
             raise refused[1]
         _log.info("restored snapshot=%s index=%d [id=%s]", meta.id, meta.index, server_id)
         return meta
-    if refused is not None:  # nothing is lost, so nobody should be told to clear a directory
+    if refused is not None:  # no data is lost, so do not advise clearing the directory
         raise refused[1]
     if reasons and (is_touched or not _is_whole(log_store, () if with_any_members else damaged)):
         why = "; ".join(reasons)
         advice = "" if REJOIN in why else f". {REJOIN}"
         raise CorruptStoreError(
-            f"none of the snapshots can be restored, and the log begins behind them: {why}{advice}"
+            "none of the snapshots can be restored, and the log alone cannot rebuild the state: "
+            f"{why}{advice}"
         )
     return None
 
 
 def _could_not_read(failure: FSMFailedError) -> bool:
-    """Whether the FSM failed because the reader did, which found that the bytes are damaged."""
+    """Return whether the FSM failed only because the snapshot reader detected corrupt data."""
     cause = failure.__cause__
     while cause is not None and not isinstance(cause, RaftError):
         cause = cause.__cause__ or cause.__context__
@@ -104,9 +112,10 @@ def _could_not_read(failure: FSMFailedError) -> bool:
 
 
 def _is_whole(log_store: LogStore, snapshots: Sequence[SnapshotMeta]) -> bool:
-    """Whether nothing of the log has gone yet, and it names the members that ``snapshots`` do.
+    """Return whether the log is uncompacted and contains the configuration of each of ``snapshots``.
 
-    It does not name those of a recovery's.  Whether it reaches as far is checked later (check_reaches).
+    A configuration written by a recovery is not in the log. ``check_reaches`` verifies later that the log is
+    long enough.
     """
     with _log_errors():
         if log_store.first_index() != 1:
@@ -122,7 +131,7 @@ def _is_whole(log_store: LogStore, snapshots: Sequence[SnapshotMeta]) -> bool:
 
 
 def _leads_on(log_store: LogStore, meta: SnapshotMeta, beyond: LogPosition) -> bool:
-    """Whether the log goes on from the snapshot, and reaches ``beyond``."""
+    """Return whether the snapshot ``meta`` and the log that follows it together reach ``beyond``."""
     with _log_errors():
         first, last = log_store.first_index(), log_store.last_index()
         if not last or first > meta.index + 1:
@@ -137,30 +146,30 @@ def _log_errors() -> Iterator[None]:
     except NodeFailedError:
         raise
     except Exception as error:
-        raise StorageError(f"the log store could not be read: {error!r}") from error
+        raise StorageError(f"failed to read the log store: {error!r}") from error
 
 
 def position_of(meta: SnapshotMeta) -> LogPosition:
-    """Of the last entry that the snapshot covers."""
+    """Return the position of the last entry that the snapshot covers."""
     return LogPosition(meta.term, meta.index)
 
 
 def check_reaches(
     store: SnapshotStore, restored: SnapshotMeta | None, last: LogPosition, log_store: LogStore
 ) -> None:
-    """Refuse a log that ends before a snapshot which is there and could not be restored.
+    """Verify that the log reaches every snapshot that exists but could not be restored.
 
-    An older one would take this server back behind what it has promised.  What is newer is decided
-    as in elections (§5.4.1), for one of an earlier term that reaches further was never committed: it
-    was from outside (Raft.restore), and its leader had committed an entry of its own term before,
-    so whoever led later held that, and went on without the snapshot.
+    Starting from an older state would lose entries that this server has acknowledged. Positions are compared
+    as in elections, by term first (§5.4.1). A snapshot with a higher index but an earlier term was never
+    committed: it came from ``Raft.restore``, whose leader had already committed an entry of its own term, so
+    every later leader had that entry and continued without the snapshot.
 
     Args:
-        restored: which one was.
-        last: where it and the log end together.
+        restored: The snapshot that was restored, if any.
+        last: The last position covered by that snapshot and the log together.
 
     Raises:
-        CorruptStoreError: the state behind the older snapshot is lost.
+        CorruptStoreError: If state after the restored snapshot is lost.
     """
     for meta in store.list():
         if position_of(meta) > last and not _is_overtaken(meta, log_store):
@@ -168,26 +177,28 @@ def check_reaches(
     for term, index in store.unreadable():
         position = LogPosition(term, index)
         if position > last:
-            raise _lost(f"a snapshot of entry {index}, term {term}, cannot be read", last)
+            raise _lost(f"the snapshot at entry {index}, term {term}, cannot be read", last)
         if restored is not None and position == position_of(restored):
-            raise _lost(f"snapshot {restored.id} is not the newest of its entry: {OTHER_MEMBERS}", last)
+            raise _lost(f"snapshot {restored.id} is not the newest at its index: {OTHER_MEMBERS}", last)
 
 
 def _lost(what: str, last: LogPosition) -> CorruptStoreError:
     return CorruptStoreError(
-        f"{what}, and snapshot and log together end at entry {last.index}: the state between is lost. Bring the "
-        f"snapshot back from a backup. {REJOIN}"
+        f"{what}, and the usable snapshot and log end at entry {last.index}, so the state after that is "
+        f"lost. Restore the snapshot from a backup. {REJOIN}"
     )
 
 
 def _is_overtaken(meta: SnapshotMeta, log_store: LogStore) -> bool:
-    """Whether our log has gone on without that snapshot.
+    """Return whether the log has continued in a later term without the snapshot ``meta``.
 
-    Mostly it was from outside (Raft.restore), and durable here only after this server had begun to
-    follow another leader, so it was refused.  If it had been committed in its own term, every entry
-    of a later term would stand behind it (§5.4.3).  Otherwise a later leader committed it (§5.4.2,
-    Figure 8), and this server stopped between receiving it and dropping a log that had to go: then
-    it has acknowledged nothing of it, and stands where it stood before.
+    Usually such a snapshot is from ``Raft.restore`` and became durable here only after this server had
+    started to follow another leader, so it was rejected. Had it been committed in its own term, every entry
+    of a later term would come after it (§5.4.3).
+
+    The other possibility is that a later leader committed it (§5.4.2, Figure 8), and this server stopped
+    after receiving it but before discarding the conflicting log. Skipping it is safe then too, because the
+    server never acknowledged the snapshot and simply returns to its previous state.
     """
     with _log_errors():
         first, last = log_store.first_index(), log_store.last_index()
@@ -207,7 +218,7 @@ def _restore(store: SnapshotStore, fsm: FSM, meta: SnapshotMeta) -> None:
     except RaftError:
         raise
     except Exception as error:
-        raise StorageError(f"the snapshot store could not open it: {error!r}") from error
+        raise StorageError(f"the snapshot store failed to open it: {error!r}") from error
     try:
         with source:
             fsm.restore(source)

@@ -1,4 +1,4 @@
-"""The snap thread's part in Raft.restore: read the bytes, let our FSM try them, let the leader go on from there."""
+"""The snapshot thread's part of ``Raft.restore``: write the data, stage it, and notify the leader."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
     from ...snapshots.backup_file import Source
 
 LARGEST_INDEX = 1 << 62
-"""Behind a restored snapshot the log goes on, and must have room there."""
+"""The highest index that a restored snapshot may have. It leaves enough indexes for the entries that follow."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restoring:
-    """A snapshot from outside is to replace the state of the cluster.
+    """A request to replace the state of the cluster with a user-provided snapshot.
 
     Attributes:
-        meta: what ``source`` reads; None if that is a backup, which says so itself.
-        deadline: until when it must have been read, an instant of the runtime's clock, or None.
+        meta: The metadata of ``source``, or None if ``source`` is a backup file, which contains its own.
+        deadline: The time on the runtime's clock by which the snapshot must have been read, or None.
     """
 
     meta: SnapshotMeta | None
@@ -38,7 +38,7 @@ class Restoring:
 
 
 class OutsideSnapshots:
-    """Brings them to the disk.  Every call is on the snap thread."""
+    """The writer of user-provided snapshots to the snapshot store. Snapshot thread only."""
 
     def __init__(
         self,
@@ -48,27 +48,29 @@ class OutsideSnapshots:
         wait: Callable[[], Any],
         is_ending: Callable[[], bool],
     ) -> None:
-        """Prepare.
+        """Initialize the writer.
 
         Args:
-            answer: leaves an answer in the snap thread's inbox.  Any thread.
-            wait: the next answer; raises it if it is a RaftError, or one if the server stops.
-            is_ending: whether the server stops.
+            post_result: Puts a result into the snapshot thread's inbox. May be called from any thread.
+            wait: Returns the next result. Raises the result if it is a ``RaftError``, and raises if the
+                server stops.
+            is_stopping: Returns whether the server is stopping.
         """
         self._node = node
         self._store = store
         self._answer = answer
         self._wait = wait
         self._is_ending = is_ending
-        self.is_reading = False  # the user's reader runs, which may not return
+        self.is_reading = False  # whether the user's reader is running, which may never return
 
     def restore(self, event: Restoring) -> None:
-        """Let the cluster go on from there.
+        """Restore the cluster from the requested snapshot.
 
         Raises:
-            RaftError: it does not, or nobody knows: then the server stops.
+            RaftError: If the restore failed. If its outcome is unknown, the server also stops.
         """
-        from ...snapshots.backup_file import opened, read_backup  # here: `import pyraft` stays light
+        # Imported lazily to keep `import pyraft` fast.
+        from ...snapshots.backup_file import opened, read_backup
 
         self.is_reading = True
         try:
@@ -79,18 +81,18 @@ class OutsideSnapshots:
                 self._check_first(file, event.future)
                 meta, state = read_backup(file)
                 if meta.index > LARGEST_INDEX:
-                    raise SnapshotFailedError(f"the backup's index {meta.index} is no log index")
+                    raise SnapshotFailedError(f"the backup's index {meta.index} is too large for a log index")
                 self._restore(event, meta, state)
         finally:
             self.is_reading = False
 
     def _check_first(self, file: BinaryIO, future: RaftFuture[None]) -> None:
-        """Look at the whole backup, if it can be read twice, before commands have to wait for it."""
+        """Verify the entire backup, if the file is seekable, before the restore starts to hold back commands."""
         from ...snapshots.backup_file import check_backup
 
         try:
             place = file.tell() if file.seekable() else None
-        except Exception:  # the file is the user's
+        except Exception:  # a user-provided file may raise anything
             place = None
         if place is not None:
             check_backup(file, lambda: self._check_wanted(future))
@@ -102,7 +104,8 @@ class OutsideSnapshots:
         try:
             size = copy_all(source, sink, meta.size, lambda: self._check_wanted(event.future))
             sink.lineage = place.lineage
-            sink.flush()  # here: the main thread, which completes it, has heartbeats to answer for
+            # Flush here, so that the main thread, which finalizes the snapshot, is not blocked for long.
+            sink.flush()
             self.is_reading = False
             meta = SnapshotMeta(
                 sink.id,
@@ -114,9 +117,7 @@ class OutsideSnapshots:
                 lineage=place.lineage,
             )
             if event.deadline is not None and self._node.runtime.now() >= event.deadline:
-                raise EnqueueTimeoutError(
-                    "reading the snapshot took longer than the caller allowed: nothing has changed"
-                )
+                raise EnqueueTimeoutError("timed out reading the snapshot. Nothing was changed")
             self._try_out(event, place, meta, sink)
         except BaseException:
             cancel(sink)
@@ -128,7 +129,7 @@ class OutsideSnapshots:
         )
 
     def _try_out(self, event: Restoring, place: RestorePlace, meta: SnapshotMeta, draft: Draft) -> None:
-        """Let our FSM read it, and then the leader go on from there; otherwise the FSM gets its old state again."""
+        """Load the snapshot into the FSM and pass it to the leader. Roll back the FSM if either step fails."""
         self._ask_main(lambda answer: RestoreRead(answer, event.future))
         trial = Trial(self._node.runtime, meta, draft, self._answer)
         self._node.fsm.try_out(trial)
@@ -142,7 +143,7 @@ class OutsideSnapshots:
             self._ask_main(lambda answer: RestoreWritten(answer, meta, sink, event.future))
             trial.keep()
         except RaftError as error:
-            if sink is not draft:  # the caller cancels the draft
+            if sink is not draft:  # the caller cancels the staged snapshot
                 cancel(sink)
             if self._is_ending():
                 raise
@@ -160,10 +161,10 @@ class OutsideSnapshots:
             trial.end()
 
     def _write_rewritten(self, place: RestorePlace, state: FSMSnapshot | bytes) -> tuple[SnapshotSink, int]:
-        """Write the state that replaces the backup; return the flushed, still open sink and its size.
+        """Write the state that replaces the backup, and return the flushed, still open sink and its size.
 
         Raises:
-            RaftError: the state could not be written.  Only this error type makes the FSM roll back.
+            RaftError: If the state could not be written. Only this error type makes the FSM roll back.
         """
         sink = None
         try:
@@ -177,22 +178,22 @@ class OutsideSnapshots:
             if isinstance(error, RaftError | KeyboardInterrupt):
                 raise
             raise SnapshotFailedError(
-                f"failed to write the restored state: {error!r}. Nothing has changed"
+                f"failed to write the restored state: {error!r}. Nothing was changed"
             ) from error
         return sink, size
 
     def _check_wanted(self, restored: RaftFuture[None]) -> None:
-        """Raise RaftError if a snapshot from outside need not be read to its end."""
+        """Raise ``RaftError`` if the restore has been aborted, so that the rest of the snapshot is not read."""
         if self._is_ending():
             raise self._node.shut_down_error()
         if restored.done():
-            raise SnapshotFailedError("nobody waits for it any more")
+            raise SnapshotFailedError("the restore was aborted")
 
     def _ask_main(self, question: Callable[[Callable[[Any], None]], LeaderQuestion]) -> Any:
-        """Ask the leader role; return its answer.
+        """Send a request to the leader role on the main thread, and wait for the result.
 
         Raises:
-            RaftError: what it answered, or the server stops.
+            RaftError: If the leader rejects the request or the server stops.
         """
         self._node.inbox.put(question(self._answer))
         return self._wait()

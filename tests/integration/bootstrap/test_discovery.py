@@ -347,7 +347,8 @@ class AmongOlder(Watched):
 
 def warned_of(peer, caplog):
     return any(
-        record.levelno == logging.WARNING and f"peer={peer} cannot say what it holds" in record.getMessage()
+        record.levelno == logging.WARNING
+        and f"peer={peer} cannot report its log position" in record.getMessage()
         for record in caplog.records
     )
 
@@ -424,7 +425,10 @@ def test_over_grpc_a_stranger_on_a_peers_port_is_not_that_peer(caplog):
         with Cluster(["n1"], settings=config(0.3), over_grpc=True, arrives=True) as cluster:
             cluster.members["n2"] = Member("n2", f"127.0.0.1:{port}")
             cluster.start("n1")
-            eventually(lambda: "waiting to hear from 1 more of n2" in caplog.text, "it says that it waits")
+            eventually(
+                lambda: "waiting for responses from 1 more server(s), n2" in caplog.text,
+                "it says that it waits",
+            )
             eventually(lambda: f"n2 at 127.0.0.1:{port}" in caplog.text, "and what came of asking")
             assert cluster.members["n1"].raft.last_index == 0
             assert not warned_of("n2", caplog)
@@ -462,7 +466,9 @@ def test_a_server_that_waits_for_the_others_says_so_and_promises_nothing(tmp_pat
     with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
         cluster.start("n1", "n2")
         one = cluster.members["n1"]
-        eventually(lambda: "n1" in caplog.text and "waiting to hear from 1 more" in caplog.text, "it says so")
+        eventually(
+            lambda: "n1" in caplog.text and "waiting for responses from 1 more" in caplog.text, "it says so"
+        )
         assert "n3" in caplog.text
         for member in (one, cluster.members["n2"]):
             assert member.raft.last_index == 0
@@ -470,7 +476,7 @@ def test_a_server_that_waits_for_the_others_says_so_and_promises_nothing(tmp_pat
             assert type(member.raft.apply(b"x").exception(timeout=PATIENCE)) is NotLeaderError
         refused = one.raft.bootstrap_cluster(Configuration.of_voters(cluster.addresses)).exception(PATIENCE)
         assert type(refused) is CantBootstrapError
-        assert "by itself" in str(refused)
+        assert "automatic bootstrap" in str(refused)
 
         cluster.start("n3")
         cluster.check_nothing_lost()
@@ -621,7 +627,9 @@ def test_a_wiped_server_also_hears_voters_that_joined_after_the_bootstrap(tmp_pa
         cluster.stop("n4")  # it may know of a promise that nobody else knows of
 
         cluster.start(victim)
-        eventually(lambda: "waiting to hear from 1 more of n4" in caplog.text, "it says whom it misses")
+        eventually(
+            lambda: "waiting for responses from 1 more server(s), n4" in caplog.text, "it says whom it misses"
+        )
         cluster.start("n4")
 
         cluster.check_nothing_lost()

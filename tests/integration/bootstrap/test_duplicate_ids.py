@@ -35,7 +35,7 @@ def test_a_leader_says_who_lost_entries_when_an_older_copy_was_put_back(tmp_path
             cluster.start(old.id)
             eventually(lambda: old.raft.last_index == leader.raft.last_index, "it has caught up")
         assert cluster.leader() is leader, "else nobody knows what it had acknowledged"
-        assert caplog.text.count(f"{old.id} at {old.address} has lost entries that it had acknowledged") == 1
+        assert caplog.text.count(f"{old.id} at {old.address} has lost entries that it acknowledged") == 1
         cluster.check_nothing_lost()
 
 
@@ -62,9 +62,9 @@ def test_the_copy_leads_nobody_while_the_original_runs(cluster, tmp_path):
     cluster.start("n1", "n2")
     with start_copy(cluster, tmp_path) as copy:
         cluster.write(1, among=("n1", "n2"))
-        said = "another server with the id 'n1' runs at 'n1.test:1'"
+        said = "another server with ID 'n1' is running at the configured address 'n1.test:1'"
         eventually(lambda: said in "".join(copy.status().problems), "the copy says what is wrong")
-        with pytest.raises(TimeoutError, match="copy of its directory"):
+        with pytest.raises(TimeoutError, match="copy of its data directory"):
             copy.wait_for_leader(0.01)
         assert copy.metrics()["leaderships_total"] == 0
     cluster.start("n3")
@@ -124,9 +124,9 @@ def test_a_clone_that_gives_the_same_address_as_its_own_leads_nobody(tmp_path, m
         open_one("n1", "n1", original) as first,
         open_one("copy", "n1", clone, AT_ONCE) as second,
     ):
-        eventually(lambda: "copy of its directory" in "".join(second.status().problems), "it says so")
+        eventually(lambda: "copy of its data directory" in "".join(second.status().problems), "it says so")
         first.campaign().result(PATIENCE)
         eventually(lambda: first._node.context.heard_itself, "the original hears its own question")
-        assert "copy of its directory" not in "".join(first.status().problems)
+        assert "copy of its data directory" not in "".join(first.status().problems)
     for transport in ports.values():
         transport.close()

@@ -74,7 +74,7 @@ def test_a_failure_that_depends_on_the_server_stops_it_and_the_others_go_on(wher
         assert type(stopped) is FSMFailedError
         assert isinstance(stopped, NodeFailedError)
         assert stopped.__cause__ is failure
-        for words in ("FSM.apply failed at entry", repr(failure), "start it again", "applied anew"):
+        for words in ("FSM.apply failed at entry", repr(failure), "restart the server", "applied again"):
             assert words in str(stopped)
         assert b"fatal" not in victim.fsm.applied, "the next entry must not be applied"
         assert b"behind" not in victim.fsm.applied
@@ -168,7 +168,7 @@ BAD_BATCHES = {
     "raises": (lambda logs: _raise(ValueError("mine")), ["ValueError('mine')"]),
     "one result too few": (lambda logs: [], ["given 1 commands", "returned 0 results"]),
     "one result too many": (lambda logs: [None] * (len(logs) + 1), ["returned 2 results"]),
-    "no list": (lambda logs: None, ["returned NoneType: return a list, one result for each command"]),
+    "no list": (lambda logs: None, ["must return a list with one result per command, got NoneType"]),
     "a fatal error as a value": (lambda logs: [MemoryError("here")] * len(logs), ["MemoryError('here')"]),
 }
 

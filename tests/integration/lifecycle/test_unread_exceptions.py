@@ -13,7 +13,7 @@ import pytest
 from pyraft import BatchingFSM
 from tests.support.clusters import PATIENCE, Cluster, Recorder, alone, eventually
 
-SAID = "nobody read the future"
+SAID = "the exception was never retrieved"
 
 
 class Empty(Recorder):

@@ -33,7 +33,7 @@ def test_an_empty_machine_under_the_id_of_a_voter_is_refused(cluster):
     with newcomer(cluster, voter.id, "empty.test:1"):
         for add in (leader.raft.add_voter, leader.raft.add_nonvoter):
             refused = str(add(voter.id, "empty.test:1").exception(PATIENCE))
-            assert f"{voter.id!r} is a member, at {voter.address!r}" in refused
+            assert f"{voter.id!r} is a member at {voter.address!r}" in refused
             assert "empty disk" in refused
             assert f"remove_server({voter.id!r}) first" in refused
     assert leader.raft.get_configuration().index == 1
@@ -55,7 +55,7 @@ def test_a_second_server_with_the_leaders_own_id_is_refused(cluster):
     with newcomer(cluster, leader.id, "copy.test:1"):
         refused = str(leader.raft.add_voter(leader.id, "copy.test:1").exception(PATIENCE))
         assert f"at {leader.address!r}" in refused
-        assert "leads here" in refused
+        assert "it is the current leader" in refused
 
 
 def test_a_member_may_be_announced_before_it_moves(cluster, caplog):
@@ -67,7 +67,7 @@ def test_a_member_may_be_announced_before_it_moves(cluster, caplog):
         for r in caplog.records
         if "later.test:1" in r.getMessage() and r.levelname == "WARNING"
     ]
-    assert any(f"add_voter({moved.id!r}, {moved.address!r}) to take that back" in text for text in said)
+    assert any(f"add_voter({moved.id!r}, {moved.address!r}) to undo the change" in text for text in said)
 
     cluster.stop(moved.id)
     moved.address = "later.test:1"

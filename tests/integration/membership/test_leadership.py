@@ -96,7 +96,10 @@ def test_who_cannot_lead_is_refused(cluster, target, error, text):
 
 
 def test_a_server_that_is_alone_has_nobody_to_hand_over_to():
-    with Cluster(["n1"], settings=config(0.05)) as made, pytest.raises(ConfigError, match="no other voter"):
+    with (
+        Cluster(["n1"], settings=config(0.05)) as made,
+        pytest.raises(ConfigError, match="is the only voter"),
+    ):
         made.start().leader().raft.leadership_transfer().result(PATIENCE)
 
 
@@ -122,7 +125,7 @@ def test_a_server_stands_at_once_when_asked_and_its_leader_stays_with_pre_votes(
 
 def test_a_nonvoter_does_not_stand(cluster):
     new = cluster.join("n4")
-    with pytest.raises(NotVoterError, match="knows no cluster"):
+    with pytest.raises(NotVoterError, match="not part of a cluster yet"):
         new.raft.campaign().result(PATIENCE)
     cluster.leader().raft.add_nonvoter("n4", new.address).result(PATIENCE)
     cluster.write(1)

@@ -36,7 +36,7 @@ def test_who_has_forgotten_what_it_acknowledged_helps_nobody_to_lead_without_it(
         start(wiped, "new disk", join=members[away])
 
         def has_been_answered():
-            return other.raft.state.name == "LEADER" or "votes for nobody" in str(
+            return other.raft.state.name == "LEADER" or "does not vote until" in str(
                 other.raft.status().problems
             )
 

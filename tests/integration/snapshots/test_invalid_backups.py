@@ -97,7 +97,7 @@ def test_a_backup_that_the_state_machine_cannot_read_changes_nothing(tmp_path, s
         error = restore(raft, state)
 
         assert isinstance(error, SnapshotFailedError)
-        assert "Nothing has changed" in str(error)
+        assert "Nothing was changed" in str(error)
         assert put(raft, new=2) == {"old": 1, "new": 2}
     after = Jobs()
     with open_it(after) as raft:

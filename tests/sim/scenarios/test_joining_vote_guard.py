@@ -58,7 +58,7 @@ def test_it_does_not_elect_a_candidate_that_lacks_an_acknowledged_write(pre_vote
         cluster.run(5)
 
         assert cluster.current_leader() is None
-        assert "votes for nobody" in problems(stale)
+        assert "does not vote until" in problems(stale)
         assert (stale.raft.term == term) == pre_vote
         cluster.restart(stopped)
         assert get(cluster) == "acknowledged"

@@ -528,7 +528,7 @@ def test_a_snapshot_that_is_gone_before_the_fsm_reads_it_is_not_the_fsms_fault()
     eventually(lambda: running.runner.stopping, "it gives up")
     failure = running.end()
     assert type(failure) is StorageError
-    assert "Start the server again" in str(failure)
+    assert "Restart the server" in str(failure)
 
 
 # -- stopping --

@@ -412,6 +412,6 @@ def test_a_peer_that_promises_nothing_is_named():
     with stage(lease_reads=True, heartbeat_timeout=0.05, leader_lease_timeout=0.05) as s:
         s.make_it_lead()
 
-        eventually(lambda: "s2 promises nothing" in str(s.raft.status().problems))
+        eventually(lambda: "s2 does not grant read leases" in str(s.raft.status().problems))
         s.s2.promises = 50
-        eventually(lambda: "s2 promises nothing" not in str(s.raft.status().problems))
+        eventually(lambda: "s2 does not grant read leases" not in str(s.raft.status().problems))

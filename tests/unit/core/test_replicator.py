@@ -789,7 +789,7 @@ def test_a_snapshot_that_does_not_help_is_sent_again_only_after_a_growing_pause(
     eventually(lambda: replicator._failures.in_a_row >= 5, "the back-off grows")
 
     assert peer.sent <= 6  # one failure more may have come meanwhile
-    assert sum("cannot reach" in message for message in caplog.messages) == (not has_room)
+    assert sum("failed to reach" in message for message in caplog.messages) == (not has_room)
 
 
 class GivesHints(GoServer):

@@ -378,7 +378,7 @@ def test_timeout_now_of_somebody_who_does_not_lead_is_refused(who):
     with stage() as s:
         s.s2.sends(append_request(2, leader="s2"))
 
-        with pytest.raises(TransportError, match="s1 does not stand"):
+        with pytest.raises(TransportError, match="s1 rejected TimeoutNow"):
             s.s2.sends(TimeoutNowRequest(RpcHeader(who, who)))
         s.s2.sends(append_request(2, leader="s2"))  # answered after it
 

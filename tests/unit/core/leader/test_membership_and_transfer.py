@@ -34,7 +34,7 @@ def test_a_promotion_to_a_wrong_address_that_is_given_up_leaves_the_member_where
     assert steps.leader._peers.session_of("s4").alive
     error = steps.error_of(future)
     assert isinstance(error, EnqueueTimeoutError)
-    assert "Nothing has changed" in str(error)
+    assert "Nothing was changed" in str(error)
 
 
 def test_a_change_that_is_asked_for_during_a_transfer_is_refused_at_once():
