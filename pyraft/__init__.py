@@ -1,17 +1,19 @@
-"""pyraft: replicated state machines on Raft, for programs that must not lose data.
+"""Replicated state machines based on the Raft consensus algorithm.
 
-Subclass ``FSM``, open a ``Raft`` server, ``apply`` commands and wait on their futures.
-Importing this loads nothing else: each name brings its module when it is used first.
+Subclass ``FSM``, open a server with ``Raft.open``, submit commands with ``Raft.apply`` and wait for the
+returned futures. To use a running key-value cluster, see ``Client``.
+
+Importing this package is cheap, because each submodule is loaded when one of its names is first used.
 """
 
 from os import environ as _environ
 
-if _environ.get("PYRAFT_PURE", "0") not in ("", "0"):  # a compiled install has the source, too
+if _environ.get("PYRAFT_PURE", "0") not in ("", "0"):  # a compiled install also contains the source
     from pyraft.runtime.compiled import choose_source
 
     choose_source()
 
-TYPE_CHECKING = False  # type checkers take it for True; typing itself would cost more than this module
+TYPE_CHECKING = False  # type checkers treat this as True; importing typing would be slower than this module
 if TYPE_CHECKING:
     from .client import Client, Codec, Hold, Holder, Job, Json, Lock, Queue, ReplicatedDict, Watch
     from .config import Config, ReloadableConfig
@@ -174,7 +176,7 @@ __all__ = [
     "recover_cluster",
 ]
 
-# Where the names are that are no errors.
+# The submodule that defines each exported name. All other exported names are in ``errors``.
 _HOMES = {
     "client": [
         "Client",
@@ -210,17 +212,17 @@ _HOMES = {
     "transport.base": ["Transport"],
 }
 _HOME_OF = {name: module for module, names in _HOMES.items() for name in names}
-# ``import pyraft`` is enough for pyraft.metrics.METRICS and alike.
+# Submodules that load on attribute access, so that ``pyraft.metrics.METRICS`` works after ``import pyraft``.
 _MODULES = {*(module.partition(".")[0] for module in _HOMES), "errors", "metrics", "runtime"}
 
-if not TYPE_CHECKING:  # or a name that does not exist would be fine to a type checker
+if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
 
     def __getattr__(name: str) -> object:
         from importlib import import_module
 
         if name in __all__:
             found = getattr(import_module(f"{__name__}.{_HOME_OF.get(name, 'errors')}"), name)
-            globals()[name] = found  # it is not asked for again
+            globals()[name] = found  # later lookups bypass __getattr__
             return found
         if name in _MODULES:
             return import_module(f"{__name__}.{name}")

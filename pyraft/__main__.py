@@ -1,4 +1,4 @@
-"""``python -m pyraft`` is the command ``pyraft``."""
+"""Run the ``pyraft`` command as ``python -m pyraft``."""
 
 import sys
 

@@ -1,6 +1,7 @@
-"""Ids and addresses as people type them: what is a name, and what is a slip.
+"""Parsing and validation of the server IDs and addresses that users provide.
 
-Only what is given anew is checked so: a cluster that has an odd name already keeps it.
+The checks for typos apply only to new IDs and addresses, so that a cluster that already has an unusual one
+keeps working.
 """
 
 from __future__ import annotations
@@ -10,43 +11,51 @@ import unicodedata
 from .errors import ConfigError
 
 _JOINERS = "\u200c\u200d"
-"""Without a form of their own, and part of words in some scripts."""
+"""The zero-width non-joiner and joiner. They are invisible, but some scripts need them within words."""
 _LONGEST_HOST, _LONGEST_LABEL = 253, 63
-_EXAMPLES = "write it like '10.0.0.1:7000', 'db1.example:7000' or '[::1]:7000', port 0 to 65535"
+_EXAMPLES = (
+    "Use a form such as '10.0.0.1:7000', 'db1.example:7000' or '[::1]:7000', with a port from 0 to 65535"
+)
 
 
 def shown(text: str) -> str:
-    """``text`` for a line of a log or an error: in quotes where it would be misread, or break the line."""
+    """Format ``text`` for a message, quoting it if it has surrounding whitespace or invisible characters."""
     return text if _why_no_name(text) is None else repr(text)
 
 
 def check_new_id(id: str, where: str = "") -> None:
-    """Raise ConfigError if ``id`` has what nobody sees; ``where`` begins the text."""
+    """Raise ConfigError, prefixed with ``where``, if ``id`` has surrounding whitespace or invisible
+    characters.
+    """
     why = _why_no_name(id)
     if why is not None:
         raise ConfigError(
-            f"{where}the id {id!r} {why}, and an id is for life: nobody would see why another one does not fit. "
-            f"{_better(id)}"
+            f"{where}the ID {id!r} {why}. IDs are permanent, and this one would be easy to confuse with "
+            f"another. {_better(id)}"
         )
 
 
 def check_new_address(address: str, where: str = "") -> None:
-    """Raise ConfigError if ``address`` has what nobody sees, whatever the transport."""
+    """Raise ConfigError if ``address`` has surrounding whitespace or invisible characters, for any transport."""
     why = _why_no_name(address)
     if why is not None:
         raise ConfigError(f"{where}the address {address!r} {why}. {_better(address)}")
 
 
 def split_address(address: object, name: str) -> tuple[str, int]:
-    """Host, without brackets, and port of ``address``.
+    """Split ``address`` into its host, without IPv6 brackets, and its port.
 
-    Whether there can be such a host it does not ask: one that answers is one.
+    The host is not validated, so that any host that works in practice is accepted.
+
+    Args:
+        address: The value to parse.
+        name: The name of the argument or setting, for the error message.
 
     Raises:
-        ConfigError: it is not host:port; the text calls it ``name``.
+        ConfigError: If ``address`` is not of the form host:port.
     """
     if not isinstance(address, str):
-        raise _not_host_port(address, name, "it is no text")
+        raise _not_host_port(address, name, "it must be a str")
     why = _why_not_host_port(address)
     if why is not None:
         raise _not_host_port(address, name, why)
@@ -55,15 +64,19 @@ def split_address(address: object, name: str) -> tuple[str, int]:
 
 
 def is_everywhere(host: str) -> bool:
-    """Whether ``host`` means all addresses of a machine, and so none that others could call."""
-    return not host.strip("0:") if ":" in host else host in ("", "0.0.0.0")  # noqa: S104  (refused, not bound)
+    """Return whether ``host`` is a wildcard address, which a server can listen on but others cannot dial."""
+    return not host.strip("0:") if ":" in host else host in ("", "0.0.0.0")  # noqa: S104  (compared, never bound)
 
 
 def reachable(clients: str, address: str) -> str:
-    """Where clients reach a member that says ``clients`` of itself, and that members reach at ``address``.
+    """Return the address at which clients can reach a member.
+
+    Args:
+        clients: The client address that the member reports. Its host may be a wildcard.
+        address: The member's Raft address, whose host replaces a wildcard.
 
     Raises:
-        ConfigError: one of them is not host:port.
+        ConfigError: If an address is not of the form host:port.
     """
     host, port = split_address(clients, "clients")
     if is_everywhere(host):
@@ -72,29 +85,31 @@ def reachable(clients: str, address: str) -> str:
 
 
 def check_callable(address: str) -> None:
-    """Raise ConfigError unless ``address`` is one that others can call over a network."""
+    """Raise ConfigError unless other servers could connect to ``address`` over a network."""
     host, port = split_address(address, "address")
     why = _why_no_host(address.rpartition(":")[0])
     if why is not None:
         raise _not_host_port(address, "address", why)
     if is_everywhere(host):
         raise ConfigError(
-            f"address={address!r} names no machine: use the host name or IP under which the others reach it"
+            f"address={address!r} is a wildcard address. Use the host name or IP address at which the other "
+            "servers reach this one"
         )
     if not port:
         raise ConfigError(
-            f"address={address!r} has port 0, which means any free one: use the port that it listens on"
+            f"address={address!r} has port 0, which selects any free port. Use the port that the server "
+            "listens on"
         )
 
 
 def _why_no_name(text: str) -> str | None:
     if text != text.strip():
-        return "begins or ends with a blank"
+        return "has leading or trailing whitespace"
     if text.isascii() and text.isprintable():
         return None
     for character in text:
         if unicodedata.category(character) in ("Cc", "Cf", "Zl", "Zp") and character not in _JOINERS:
-            return f"holds the invisible character {character!r}"
+            return f"contains the invisible character {character!r}"
     return None
 
 
@@ -104,18 +119,18 @@ def _better(text: str) -> str:
 
 
 def _not_host_port(address: object, name: str, why: str) -> ConfigError:
-    return ConfigError(f"{name}={address!r} is not host:port ({why}): {_EXAMPLES}")
+    return ConfigError(f"{name}={address!r} is not host:port ({why}). {_EXAMPLES}")
 
 
 def is_number_for_name(address: str, named: str) -> bool:
-    """Whether ``address`` has an IP where ``named`` has the name of a host, and the same port."""
+    """Return whether ``address`` has an IP address and ``named`` has a host name, with the same port."""
     host, _, port = address.rpartition(":")
     name, _, named_port = named.rpartition(":")
     return port == named_port and _is_ip(host) and not _is_ip(name)
 
 
 def _is_ip(host: str) -> bool:
-    from ipaddress import ip_address  # here, so that `import pyraft` stays light
+    from ipaddress import ip_address  # imported lazily to keep `import pyraft` fast
 
     try:
         ip_address(host.removeprefix("[").removesuffix("]"))
@@ -127,16 +142,16 @@ def _is_ip(host: str) -> bool:
 def _why_not_host_port(address: str) -> str | None:
     host, colon, port = address.rpartition(":")
     if "://" in address:
-        return "a URL is none"
+        return "a URL is not allowed"
     if not colon or not port:
-        return "there is no port"
-    stray = next((mark for mark in ",; " if mark in address.strip()), None)  # several addresses, mostly
+        return "the port is missing"
+    stray = next((mark for mark in ",; " if mark in address.strip()), None)  # usually a list of addresses
     if stray is not None:
-        return f"{stray!r} is in no address"
+        return f"{stray!r} is not allowed in an address"
     if ":" in host and not (host.startswith("[") and host.endswith("]")):
-        return "an IPv6 address stands in brackets"
+        return "an IPv6 address must be in brackets"
     if not (port.isascii() and port.isdigit()) or len(port) > 9 or int(port) > 65535:
-        return f"{port!r} is no port"
+        return f"{port!r} is not a valid port"
     return None
 
 
@@ -145,7 +160,7 @@ def _why_no_host(host: str) -> str | None:
         AddressValueError,
         IPv4Address,
         IPv6Address,
-    )  # here, so that `import pyraft` stays light
+    )  # imported lazily to keep `import pyraft` fast
 
     try:
         if host.startswith("["):
@@ -154,13 +169,13 @@ def _why_no_host(host: str) -> str | None:
         if host.count(".") >= 3 and host.replace(".", "").isdigit():
             IPv4Address(host)
     except AddressValueError as error:
-        return f"no IP address: {error}"
+        return f"invalid IP address: {error}"
     labels = host.removesuffix(".").split(".")
     if host and ("" in labels or len(host) > _LONGEST_HOST or max(map(len, labels)) > _LONGEST_LABEL):
-        return f"{host[:80]!r} is no host"
+        return f"{host[:80]!r} is not a valid host name"
     for character in host:
         if character.isspace():
-            return "there is a blank in it"
+            return "the host name contains whitespace"
         if character.isascii() and not character.isalnum() and character not in "-_.":
-            return f"{character!r} is in no host's name"
+            return f"{character!r} is not allowed in a host name"
     return None

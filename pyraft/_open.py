@@ -1,4 +1,4 @@
-"""What ``Raft.open`` puts together: the only place that knows LMDB and gRPC by name."""
+"""Argument validation for ``Raft.open``, and construction of its default stores and transport."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """What a server is made of, and how to close what was opened for it."""
+    """The components of a server, and a function that closes the store that was opened for it."""
 
     config: Config
     store: LMDBStore
@@ -33,7 +33,7 @@ class Parts:
     transport: Transport
     first_members: Configuration | None
     arrival: Configuration | None
-    """They, if the directory is empty: they are asked first."""
+    """The initial configuration if the directory is empty, in which case the server starts with discovery."""
     close: Callable[[], None]
 
 
@@ -50,14 +50,14 @@ def open_parts(
     snapshot_store: SnapshotStore | None,
     retain: int | None,
 ) -> Parts:
-    """Check everything that can be checked first, then open store and transport.
+    """Validate the arguments as far as possible, then open the stores and the transport.
 
     Raises:
-        ConfigError, StorageError, TransportError: as ``Raft.open`` says; nothing stays open.
+        ConfigError, StorageError, TransportError: As described in ``Raft.open``. Nothing is left open.
     """
     config = _config_for(id, config)
     if not isinstance(fsm, FSM):
-        raise ConfigError(f"fsm={fsm!r} is not an FSM: pass an instance of a subclass of pyraft.FSM")
+        raise ConfigError(f"fsm must be an instance of pyraft.FSM, got {fsm!r}")
     _check_transport(transport, tls)
     _check_addresses(address, advertise, transport)
     _check_snapshot_options(snapshot_store, retain)
@@ -83,7 +83,7 @@ def open_parts(
             check_newcomers(check_address, newcomers, Configuration((Server(id, ""),)))
     except BaseException:
         if own_transport is not None:
-            own_transport.close()  # one that was passed in stays the caller's until all is well
+            own_transport.close()  # the caller still owns a transport that it passed in
         store.close()
         raise
     arrival = first_members if arrives else None
@@ -92,16 +92,16 @@ def open_parts(
 
 def _config_for(id: str, config: Config | None) -> Config:
     if not id or id.__class__ is not str:
-        raise ConfigError(f"id={id!r} is not a name: give every server a name (str) it keeps for life")
+        raise ConfigError(f"id must be a non-empty str, got {id!r}. Give every server a unique, permanent ID")
     if config is None:
         return Config(local_id=id)
     if not isinstance(config, Config):
         raise ConfigError(
-            f"config={config!r} is not a pyraft.Config: pass Config(heartbeat_timeout=..., ...)"
+            f"config must be a pyraft.Config, got {config!r}. Pass Config(heartbeat_timeout=..., ...)"
         )
     if config.local_id not in ("", id):
         raise ConfigError(
-            f"id={id!r} and config.local_id={config.local_id!r} differ: leave local_id out, open() sets it"
+            f"id={id!r} and config.local_id={config.local_id!r} differ. Omit local_id; open() sets it"
         )
     return replace(config, local_id=id)
 
@@ -109,28 +109,26 @@ def _config_for(id: str, config: Config | None) -> Config:
 def _check_transport(transport: Transport | None, tls: Tls | None) -> None:
     if transport is not None and not isinstance(transport, Transport):
         raise ConfigError(
-            f"transport={transport!r} is not a Transport: pass an instance, as TcpTransport(address), or leave it out "
-            f"and give the address"
+            "transport must be an instance of pyraft.Transport, such as TcpTransport(address), got "
+            f"{transport!r}. To use gRPC, omit it and pass the address"
         )
     if tls is None:
         return
     from .transport.tls import Tls
 
     if not isinstance(tls, Tls):
-        raise ConfigError(
-            f"tls={tls!r} is not a pyraft.transport.Tls: see docs/operations/security.md for how to make one"
-        )
+        raise ConfigError(f"tls must be a pyraft.transport.Tls, got {tls!r}. See docs/operations/security.md")
     if transport is not None:
         raise ConfigError(
-            f"tls is for the transport that open() makes, and transport={transport!r} takes its place: it would speak "
-            f"plain text. Leave tls out here, and give it to {type(transport).__name__}"
+            f"tls applies only to the transport that open() creates, so transport={transport!r} would send "
+            f"plain text. Omit tls here and pass it to {type(transport).__name__}"
         )
 
 
 def _check_addresses(address: str | None, advertise: str | None, transport: Transport | None) -> None:
     if transport is None:
         if address is None:
-            raise ConfigError('there is no address to listen on: pass address="host:port", or a transport')
+            raise ConfigError('no address to listen on: pass address="host:port" or a transport')
         split_address(address, "address")
         if advertise is not None:
             split_address(advertise, "advertise")
@@ -138,8 +136,8 @@ def _check_addresses(address: str | None, advertise: str | None, transport: Tran
     for name, value in (("address", address), ("advertise", advertise)):
         if value is not None and value != transport.local_address:
             raise ConfigError(
-                f"{name}={value!r} differs from the transport's address {transport.local_address!r}: others would "
-                f"look for this server in the wrong place. Leave {name} out"
+                f"{name}={value!r} differs from the transport's address {transport.local_address!r}, so "
+                f"other servers would connect to the wrong address. Omit {name}"
             )
 
 
@@ -150,13 +148,13 @@ def _check_snapshot_options(snapshot_store: SnapshotStore | None, retain: int | 
         return
     if not isinstance(snapshot_store, SnapshotStore):
         raise ConfigError(
-            f"snapshot_store={snapshot_store!r} is not a SnapshotStore: pass an instance of a subclass of pyraft's "
-            f"SnapshotStore, or leave it out to keep snapshots below the directory"
+            f"snapshot_store must be an instance of pyraft.SnapshotStore, got {snapshot_store!r}. Omit it "
+            "to keep snapshots in the data directory"
         )
     if retain is not None:
         raise ConfigError(
-            f"retain={retain!r} is for the snapshots below the directory, and snapshot_store={snapshot_store!r} takes "
-            f"their place: leave retain out, and give the number to your store"
+            f"retain={retain!r} applies only to snapshots in the data directory, not to "
+            f"snapshot_store={snapshot_store!r}. Omit retain and configure retention on your store"
         )
 
 
@@ -164,14 +162,13 @@ def _first_members(bootstrap: Mapping[str, str] | Configuration | None, id: str)
     if bootstrap is None:
         return None
     if not isinstance(bootstrap, Mapping | Configuration):
-        raise ConfigError(f"bootstrap={bootstrap!r} is not a mapping: pass a dict from every id to address")
+        raise ConfigError(f"bootstrap must be a mapping from server ID to address, got {bootstrap!r}")
     members = bootstrap if isinstance(bootstrap, Configuration) else Configuration.of_voters(bootstrap)
     check_configuration(members)
     if members.find(id) is None:
         raise ConfigError(
-            f"bootstrap names {', '.join(s.id for s in members.servers)} and not this server {id!r}: it would begin a "
-            f"cluster that it is no member of. Add {id!r} with its address, or leave bootstrap out and add the server "
-            f"to a running cluster"
+            f"bootstrap lists {', '.join(s.id for s in members.servers)} but not this server, {id!r}. Add "
+            f"{id!r} with its address, or omit bootstrap and add the server to a running cluster"
         )
     return members
 
@@ -180,6 +177,7 @@ def _check_own_address(members: Configuration | None, id: str, transport: Transp
     own = members.find(id) if members is not None else None
     if own is not None and own.address != transport.local_address:
         raise ConfigError(
-            f"bootstrap says that {id} is at {own.address!r}, but it is reached at {transport.local_address!r}: others "
-            f"would look for it in the wrong place. Use the same address in both, or advertise={own.address!r}"
+            f"bootstrap lists {id} at {own.address!r}, but its address is {transport.local_address!r}, so "
+            "other servers would connect to the wrong address. Use the same address in both places, or "
+            f"pass advertise={own.address!r}"
         )

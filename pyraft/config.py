@@ -1,4 +1,4 @@
-"""The settings of one server, their units, and the relations that keep Raft safe."""
+"""The settings of a server and their validation."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .configuration import check_sendable
 from .errors import ConfigError
 
 LARGEST_MESSAGE_BYTES = 3 * 1024 * 1024
-"""Most that one message carries: gRPC refuses more than 4 MiB by default, in Go too."""
+"""The maximum payload of one message. By default, gRPC rejects messages over 4 MiB, also in Go."""
 
 _SHORTEST_TIMEOUT = 0.005
 _LONGEST_TIMEOUT = 365 * 86_400.0
@@ -17,104 +17,141 @@ _LONGEST_TIMEOUT = 365 * 86_400.0
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Config:
-    """Settings of one server.  Checked on construction; never changed afterwards.
+    """The settings of one server.
 
-    Durations are seconds.  Names and defaults are hashicorp/raft's where it has them.
+    Instances are immutable and are validated on construction. Durations are in seconds. Settings that also
+    exist in hashicorp/raft have the same names and, in most cases, the same defaults.
 
     Raises:
-        ConfigError: a value is invalid or contradicts another; the text names one that works.
+        ConfigError: If a value is invalid or conflicts with another. The message gives the allowed range.
     """
 
     local_id: str = ""
-    """The server's name for life.  ``Raft.open(id=...)`` sets it."""
+    """The server's permanent ID, unique within the cluster. ``Raft.open(id=...)`` sets it."""
 
     heartbeat_timeout: float = 1.0
-    """A follower that hears from no leader for this long, up to twice it, stands for election.
+    """How long a follower waits without contact from a leader before it starts an election.
 
-    Leaders send heartbeats every tenth to fifth of it.  Below 0.3 a busy Python process can
-    miss it (§5.6: well above a round trip plus a disk flush)."""
+    The actual timeout is randomized between this value and twice this value. The leader sends a heartbeat
+    every tenth to fifth of it. Keep it well above one network round trip plus one fsync (section 5.6 of the
+    Raft paper). Below 0.3 seconds, a busy Python process can miss it.
+    """
 
     election_timeout: float = 1.0
-    """A candidate starts over after this long, up to twice it.  At least heartbeat_timeout."""
+    """How long a candidate waits for votes before it starts a new election.
+
+    The actual timeout is randomized between this value and twice this value. It must be at least
+    ``heartbeat_timeout``.
+    """
 
     leader_lease_timeout: float = 0.5
-    """A leader that no quorum of voters answers for this long steps down.  At most heartbeat_timeout."""
+    """How long a leader waits without responses from a quorum before it steps down.
+
+    etcd calls this mechanism CheckQuorum. The value must not exceed ``heartbeat_timeout``.
+    """
 
     commit_timeout: float = 0.05
-    """How long, up to twice it, a follower may have to wait for news of a commit when nothing else is sent."""
+    """How long an idle leader waits before it sends a new commit index to a follower.
+
+    The actual delay is randomized between this value and twice this value.
+    """
 
     pre_vote: bool = True
-    """Ask before raising the term, so that a server that was cut off does not depose the leader."""
+    """Whether a server runs a pre-vote before it increments its term.
+
+    This prevents a server that was partitioned from disrupting the leader when it reconnects.
+    """
 
     max_append_entries: int = 4096
-    """Most entries in one AppendEntries and in one local write."""
+    """The maximum number of entries in one AppendEntries request or one local log write."""
 
     max_append_bytes: int = 1024 * 1024
-    """An AppendEntries or a local write takes no further entry once it is this large."""
+    """The size in bytes at which no more entries are added to an AppendEntries request or a local log write."""
 
     max_command_bytes: int = LARGEST_MESSAGE_BYTES
-    """Longest command with its extensions; the same everywhere, so that each leader can carry
-    what another accepted."""
+    """The maximum size in bytes of a command, including its extensions.
+
+    Use the same value on all servers, so that every leader can replicate the commands that an earlier leader
+    accepted.
+    """
 
     max_inflight_appends: int = 16
-    """Most AppendEntries on their way to one follower at a time."""
+    """The maximum number of AppendEntries requests in flight to one follower."""
 
     max_proposals: int = 65_536
-    """Most commands that wait for the leader loop; then apply() waits for room."""
+    """The maximum number of commands in the leader's proposal queue. When it is full, ``apply()`` waits."""
 
     max_proposal_bytes: int = 64 * 1024 * 1024
-    """Most bytes of commands that wait for the leader loop."""
+    """The maximum total size in bytes of the commands in the leader's proposal queue."""
 
     max_uncommitted_entries: int = 65_536
-    """Most entries that a leader has in its log but not yet applied; then it takes no more."""
+    """The maximum number of entries that the leader has appended but not yet applied.
+
+    At this limit, further commands wait in the proposal queue.
+    """
 
     max_uncommitted_bytes: int = 64 * 1024 * 1024
-    """Most bytes of entries that a leader has in its log but not yet applied."""
+    """The maximum total size in bytes of the entries that the leader has appended but not yet applied."""
 
     restore_committed_logs: bool = True
-    """A start applies at once what was known to be committed before, without waiting for a leader."""
+    """Whether a restarted server applies the entries that it knew to be committed without waiting for a
+    leader.
+    """
 
     lease_reads: bool = False
-    """Serve linearizable reads on the leader without a round trip while it holds leases from a quorum.
+    """Whether the leader serves linearizable reads without a round trip while it holds leases from a quorum.
 
-    Enable it on all servers or on none: a server without it grants no leases.  The assumptions about
-    clocks are in docs/how-to/read-consistently.md."""
+    Enable it on all servers or on none, because a server without it grants no leases. Lease reads rely on the
+    assumptions about clocks that are described in docs/how-to/read-consistently.md.
+    """
 
     snapshot_interval: float = 120.0
-    """How often, up to twice that, the server looks whether a snapshot is due."""
+    """How often the server checks whether a snapshot is due.
+
+    The actual interval is randomized between this value and twice this value.
+    """
 
     snapshot_threshold: int = 8192
-    """A snapshot is due once so many entries were applied since the last one."""
+    """The number of entries applied since the last snapshot at which a new snapshot is due."""
 
     snapshot_bytes: int = 256 * 1024 * 1024
-    """A snapshot is due, too, once the entries since the last one take so many bytes, and as many as it has itself."""
+    """The total size in bytes of the entries since the last snapshot at which a new snapshot is due.
+
+    The entries must also be at least as large as the last snapshot. This trigger is independent of
+    ``snapshot_threshold``.
+    """
 
     trailing_logs: int = 10_240
-    """Entries that stay in the log behind a snapshot, so that a server that was away for a
-    moment needs no snapshot."""
+    """The number of entries to keep in the log after a snapshot has covered them.
+
+    These entries let a follower that was briefly unreachable catch up without a snapshot.
+    """
 
     trailing_bytes: int = 256 * 1024 * 1024
-    """Of those entries no more stay than take so many bytes, but for a few."""
+    """The approximate limit in bytes on the entries that ``trailing_logs`` keeps."""
 
     catch_up_rounds: int = 10
-    """``add_voter`` first brings the server up to date, in at most so many rounds; a round that is
-    shorter than an election timeout is good enough.  0 = it votes at once, as with hashicorp/raft."""
+    """The maximum number of replication rounds in which ``add_voter`` lets a new voter catch up.
+
+    The server counts as caught up once a round takes less than an election timeout. With 0, the server
+    becomes a voter immediately, as in hashicorp/raft.
+    """
 
     shutdown_on_remove: bool = True
-    """A leader that was removed from the cluster shuts down; otherwise it follows nobody."""
+    """Whether a leader shuts down after it is removed from the cluster. If false, it becomes an idle
+    follower.
+    """
 
     shutdown_grace: float = 10.0
-    """How long shutdown() waits for user code that does not return, unless it is told otherwise."""
+    """How long ``shutdown()`` waits by default for application code, such as the state machine, to return."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.local_id, str):
-            raise ConfigError(f"local_id={self.local_id!r} is not text: use a str such as 'n1'")
+            raise ConfigError(f"local_id must be a str such as 'n1', got {self.local_id!r}")
         check_sendable("local_id", self.local_id)
         for name in _FLAGS:
             if not isinstance(getattr(self, name), bool):
-                raise ConfigError(
-                    f"{name}={getattr(self, name)!r} is neither True nor False: use one of them"
-                )
+                raise ConfigError(f"{name} must be True or False, got {getattr(self, name)!r}")
         for name in _SECONDS:
             _check_seconds(name, getattr(self, name))
         for name in _COUNTS:
@@ -126,7 +163,10 @@ class Config:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReloadableConfig:
-    """The settings that ``Raft.reload_config`` changes while a server runs; see ``Config``."""
+    """The settings that ``Raft.reload_config`` can change on a running server.
+
+    Each field has the same meaning as in ``Config``.
+    """
 
     heartbeat_timeout: float = 1.0
     election_timeout: float = 1.0
@@ -138,14 +178,14 @@ class ReloadableConfig:
 
     @classmethod
     def of(cls, config: Config) -> ReloadableConfig:
-        """Those of ``config``."""
+        """Return the reloadable settings of ``config``."""
         return cls(**{name: getattr(config, name) for name in cls.__slots__})
 
     def apply_to(self, config: Config) -> Config:
-        """``config`` with these in it.
+        """Return a copy of ``config`` with these settings.
 
         Raises:
-            ConfigError: they are invalid, or contradict the rest.
+            ConfigError: If a value is invalid or conflicts with another setting.
         """
         return replace(config, **{name: getattr(self, name) for name in self.__slots__})
 
@@ -176,55 +216,59 @@ _COUNTS = (
 def _check_seconds(name: str, value: object) -> None:
     shortest = 0.001 if name == "commit_timeout" else _SHORTEST_TIMEOUT
     if isinstance(value, bool) or not isinstance(value, int | float) or not isfinite(value):
-        raise ConfigError(f"{name}={value!r} is not a number of seconds. Use at least {shortest:g}.")
+        raise ConfigError(
+            f"{name} must be a finite number of seconds, got {value!r}. Use at least {shortest:g}."
+        )
     if value < shortest:
         raise ConfigError(
-            f"{name}={value:g} is below {shortest:g} seconds: no thread is scheduled that exactly, so the "
-            f"cluster would do nothing but hold elections. Use at least {shortest:g}."
+            f"{name}={value:g} is too short: threads are not scheduled that precisely, so the cluster would "
+            f"hold elections constantly. Use at least {shortest:g} seconds."
         )
     if value > _LONGEST_TIMEOUT:
         raise ConfigError(
-            f"{name}={value:g} is above a year, more than some clocks can count. Use at most {_LONGEST_TIMEOUT:.0f}."
+            f"{name}={value:g} is longer than a year, which can overflow some clocks. Use at most "
+            f"{_LONGEST_TIMEOUT:.0f} seconds."
         )
 
 
 def _check_count(name: str, value: object, least: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
-        raise ConfigError(f"{name}={value!r} is not a whole number. Use at least {least}.")
+        raise ConfigError(f"{name} must be an integer, got {value!r}. Use at least {least}.")
     if value < least:
-        why = "nothing could ever pass" if least else "there is no such number"
-        raise ConfigError(f"{name}={value} is below {least}: {why}. Use at least {least}.")
+        why = "must be positive" if least else "must not be negative"
+        raise ConfigError(f"{name} {why}, got {value}. Use at least {least}.")
 
 
 def _check_relations(config: Config) -> None:
     if config.election_timeout < config.heartbeat_timeout:
         raise ConfigError(
-            f"election_timeout={config.election_timeout!r} is below heartbeat_timeout="
-            f"{config.heartbeat_timeout!r}: candidates would give up before the others notice that the "
-            f"leader is gone. Use at least {config.heartbeat_timeout!r}; both are in seconds."
+            f"election_timeout={config.election_timeout!r} is less than "
+            f"heartbeat_timeout={config.heartbeat_timeout!r}: candidates would give up before the other "
+            f"servers notice that the leader has failed. Use at least {config.heartbeat_timeout!r}; both "
+            "are in seconds."
         )
     if config.leader_lease_timeout > config.heartbeat_timeout:
         raise ConfigError(
-            f"leader_lease_timeout={config.leader_lease_timeout!r} is above heartbeat_timeout="
-            f"{config.heartbeat_timeout!r}: a leader that was cut off would go on believing in itself after "
-            f"the others elected a new one. Use at most {config.heartbeat_timeout!r}, or a heartbeat_timeout of "
-            f"at least {config.leader_lease_timeout!r}."
+            f"leader_lease_timeout={config.leader_lease_timeout!r} is greater than "
+            f"heartbeat_timeout={config.heartbeat_timeout!r}: a partitioned leader would keep acting as "
+            "leader after the other servers had elected a new one. Use at most "
+            f"{config.heartbeat_timeout!r}, or a heartbeat_timeout of at least "
+            f"{config.leader_lease_timeout!r}."
         )
     if config.max_command_bytes > LARGEST_MESSAGE_BYTES:
         raise ConfigError(
-            f"max_command_bytes={config.max_command_bytes} is above {LARGEST_MESSAGE_BYTES}: such an entry could "
-            f"be stored but would not fit a message, so it could never be replicated. "
-            f"Use at most {LARGEST_MESSAGE_BYTES}."
+            f"max_command_bytes={config.max_command_bytes} is too large: such an entry would not fit in a "
+            f"message, so it could be stored but never replicated. Use at most {LARGEST_MESSAGE_BYTES}."
         )
     if config.max_append_bytes > LARGEST_MESSAGE_BYTES:
         raise ConfigError(
-            f"max_append_bytes={config.max_append_bytes} is above {LARGEST_MESSAGE_BYTES}: other servers refuse "
-            f"messages of more than 4 MiB. Use at most {LARGEST_MESSAGE_BYTES}."
+            f"max_append_bytes={config.max_append_bytes} is too large: other servers reject messages over 4 "
+            f"MiB. Use at most {LARGEST_MESSAGE_BYTES}."
         )
     for name in ("max_proposal_bytes", "max_uncommitted_bytes"):
         value = getattr(config, name)
         if value < config.max_command_bytes:
             raise ConfigError(
-                f"{name}={value} is below max_command_bytes={config.max_command_bytes}: the longest command "
-                f"could never get in. Use at least {config.max_command_bytes}."
+                f"{name}={value} is less than max_command_bytes={config.max_command_bytes}: a command of "
+                f"the maximum size could never be accepted. Use at least {config.max_command_bytes}."
             )

@@ -1,8 +1,8 @@
-"""Who is in the cluster, and the bytes a configuration is stored and sent as.
+"""Cluster membership, and its encoding on disk and on the wire.
 
-The encoding is hashicorp/raft's: a msgpack map in the old dialect (one kind of raw
-for text and bytes), keys in alphabetical order.  Decoding takes what Go takes: any
-key order, unknown keys, newer string kinds, structs as arrays.
+The encoding is that of hashicorp/raft: a msgpack map in the old format, which has a single raw type for text
+and bytes, with keys in alphabetical order. The decoder accepts everything that the Go decoder does: any key
+order, unknown keys, the newer string types and structs encoded as arrays.
 """
 
 from __future__ import annotations
@@ -16,28 +16,37 @@ from ._addresses import shown
 from .errors import ConfigError, CorruptStoreError
 
 _LONGEST_ENCODED = 1024 * 1024
-"""Ten thousand servers."""
+"""The maximum size in bytes of an encoded configuration, which is enough for ten thousand servers."""
 
 _LONGEST_TEXT = 1024
-"""Of an id or an address, in characters.  A host's name has 253 at most."""
+"""The maximum length of an ID or an address, in characters. A host name has at most 253."""
 
 
 class Suffrage(IntEnum):
-    """A server's part in elections and commitment.  The numbers are stored: never renumber."""
+    """Whether a server takes part in elections and counts toward the quorum.
+
+    The numeric values are stored on disk and must not change.
+    """
 
     VOTER = 0
     NONVOTER = 1
-    """Receives entries; its vote and its copies do not count."""
+    """The server receives log entries but does not vote or count toward the quorum."""
     STAGING = 2
-    """As NONVOTER; reserved by the format."""
+    """Reserved by the hashicorp/raft format and treated like NONVOTER."""
 
 
-_VOTER = Suffrage.VOTER  # who votes is asked for every answer, and Python 3.11 needs 0.3 µs to look this up
+_VOTER = Suffrage.VOTER  # read for every RPC response; an enum lookup takes 0.3 µs on Python 3.11
 
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """One member: ``id`` for life, ``address`` where to reach it now."""
+    """A member of a cluster.
+
+    Attributes:
+        id: The server's permanent ID.
+        address: The address at which the other servers currently reach it.
+        suffrage: Whether the server is a voter.
+    """
 
     id: str
     address: str
@@ -46,7 +55,7 @@ class Server:
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The members of a cluster, in a fixed order."""
+    """The members of a cluster, as an immutable, ordered collection of servers."""
 
     servers: tuple[Server, ...] = ()
 
@@ -54,7 +63,7 @@ class Configuration:
         object.__setattr__(self, "servers", tuple(servers))
 
     def find(self, server_id: str) -> Server | None:
-        """The member with that id, or None."""
+        """Return the member with this ID, or None if there is none."""
         for server in self.servers:
             if server.id == server_id:
                 return server
@@ -72,19 +81,20 @@ class Configuration:
 
     @classmethod
     def of_voters(cls, addresses: Mapping[str, str]) -> Configuration:
-        """A configuration in which every id of ``addresses`` votes."""
+        """Create a configuration of voters from a mapping of server IDs to addresses."""
         return cls(tuple(Server(id, address) for id, address in addresses.items()))
 
 
 def check_configuration(configuration: Configuration) -> None:
-    """Refuse a configuration that no cluster can work with.
+    """Check that a cluster could operate with ``configuration``.
 
     Raises:
-        ConfigError: no configuration at all, an empty or doubled id or address, one that cannot be sent, or no voter.
+        ConfigError: If it is not a Configuration, has no voter, or has an ID or address that is empty,
+            duplicated or cannot be encoded.
     """
     if not isinstance(configuration, Configuration):
         raise ConfigError(
-            f"{configuration!r} is not a Configuration: make one, for example with "
+            f"expected a Configuration, got {configuration!r}. Create one, for example with "
             f"Configuration.of_voters({{'n1': 'host:port'}})"
         )
     ids: set[str] = set()
@@ -93,56 +103,56 @@ def check_configuration(configuration: Configuration) -> None:
         _check_server(server)
         if not server.id:
             raise ConfigError(
-                f"a server at {server.address!r} has an empty id: give every server a name it keeps for life"
+                f"the server at {server.address!r} has an empty ID. Give every server a unique, permanent ID"
             )
         if not server.address:
-            raise ConfigError(f"server {server.id} has an empty address: others could not reach it")
+            raise ConfigError(f"server {server.id} has an empty address, so other servers could not reach it")
         if server.id in ids:
-            raise ConfigError(
-                f"id {server.id} stands twice in the configuration: ids name one server each, for life"
-            )
+            raise ConfigError(f"duplicate ID {server.id} in the configuration: every server needs its own ID")
         if server.address in addresses:
             raise ConfigError(
                 f"servers {shown(addresses[server.address])} and {shown(server.id)} have the same address "
-                f"{server.address}: one of them would receive the other's messages"
+                f"{server.address}, so one would receive the other's messages"
             )
         ids.add(server.id)
         addresses[server.address] = server.id
     if not configuration.voters:
         raise ConfigError(
-            "the configuration has no voter, so nobody could ever lead: need at least one voter"
+            "the configuration has no voter, so it could never elect a leader: need at least one voter"
         )
 
 
 def _check_server(server: Any) -> None:
     if not isinstance(server, Server) or not {type(server.id), type(server.address)} <= {str}:
         raise ConfigError(
-            f"{server!r} is no member: id and address must be text. Write Server('n1', 'host:port')"
+            "a member must be a Server with a str ID and address, such as Server('n1', 'host:port'), got "
+            f"{server!r}"
         )
     if not isinstance(server.suffrage, Suffrage):
-        raise ConfigError(f"the suffrage of {server.id} is {server.suffrage!r}: use one of pyraft.Suffrage")
+        raise ConfigError(f"the suffrage of {server.id} must be a pyraft.Suffrage, got {server.suffrage!r}")
     for name, text in (("id", server.id), ("address", server.address)):
         check_sendable(name, text)
 
 
 def check_sendable(name: str, text: str) -> None:
-    """Raise ConfigError unless every server can be told ``text``, an id or an address."""
+    """Raise ConfigError if an ID or address is too long or cannot be encoded as UTF-8."""
     if not text.isascii():
         try:
             text.encode()
-        except UnicodeEncodeError as error:  # from a file name or argument that was not UTF-8
+        except UnicodeEncodeError as error:  # surrogates from a file name or argument that was not UTF-8
             raise ConfigError(
-                f"the {name} {text!r} holds what is no character, so it cannot be sent: use other text"
+                f"the {name} {text!r} cannot be encoded as UTF-8, so it cannot be sent to other servers"
             ) from error
     if len(text) > _LONGEST_TEXT:
         raise ConfigError(
-            f"the {name} {text[:40]!r}... has {len(text)} characters: {_LONGEST_TEXT} are enough"
+            f"the {name} {text[:40]!r}... has {len(text)} characters, which exceeds the limit of "
+            f"{_LONGEST_TEXT}"
         )
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """Go's bytes for ``configuration``."""
-    import msgpack  # here, so that `import pyraft` stays light
+    """Encode ``configuration`` exactly as hashicorp/raft does."""
+    import msgpack  # imported lazily to keep `import pyraft` fast
 
     packed: bytes = msgpack.packb(
         {
@@ -157,10 +167,10 @@ def encode_configuration(configuration: Configuration) -> bytes:
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """The configuration that ``data`` holds.
+    """Decode a configuration.
 
     Raises:
-        CorruptStoreError: the bytes are no configuration.
+        CorruptStoreError: If ``data`` is not a valid configuration.
     """
     import msgpack
 
@@ -170,11 +180,11 @@ def decode_configuration(data: bytes) -> Configuration:
         servers = outer[0] if isinstance(outer, list) else outer.get(b"Servers")
         return Configuration(tuple(_server(fields) for fields in servers or ()))
     except (ValueError, TypeError, AttributeError, LookupError, msgpack.UnpackException) as error:
-        raise CorruptStoreError(f"configuration entry cannot be read: {error!r}") from error
+        raise CorruptStoreError(f"failed to decode a configuration entry: {error!r}") from error
 
 
 def encode_peers(configuration: Configuration) -> bytes:
-    """Go's bytes for the voters' addresses: what snapshots had before there were configurations."""
+    """Encode the voters' addresses in the legacy peer list format of hashicorp/raft snapshots."""
     import msgpack
 
     packed: bytes = msgpack.packb([s.address.encode() for s in configuration.voters], use_bin_type=False)
@@ -182,10 +192,10 @@ def encode_peers(configuration: Configuration) -> bytes:
 
 
 def decode_peers(data: bytes) -> Configuration:
-    """A configuration in which every address of ``data`` votes, and is its server's id too.
+    """Decode a legacy peer list into a configuration of voters whose IDs are their addresses.
 
     Raises:
-        CorruptStoreError: the bytes are no list of addresses.
+        CorruptStoreError: If ``data`` is not a list of addresses.
     """
     import msgpack
 
@@ -193,21 +203,24 @@ def decode_peers(data: bytes) -> Configuration:
     try:
         raws: Any = msgpack.unpackb(data, raw=True)
         if not isinstance(raws, list):
-            raise TypeError(f"a list expected and not {raws!r}")
+            raise TypeError(f"expected a list, got {raws!r}")
         addresses = [_text(raw) for raw in raws]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise CorruptStoreError(f"list of peers cannot be read: {error!r}") from error
+        raise CorruptStoreError(f"failed to decode a list of peers: {error!r}") from error
     return Configuration(tuple(Server(address, address) for address in addresses))
 
 
 def _check_length(data: bytes) -> None:
-    # Lists of nothing take a hundred times as much memory as bytes, and these come from other servers.
+    # This data comes from other servers, and decoding empty lists takes a hundred times their encoded size in
+    # memory.
     if len(data) > _LONGEST_ENCODED:
-        raise CorruptStoreError(f"a configuration of {len(data)} bytes cannot be")
+        raise CorruptStoreError(
+            f"an encoded configuration of {len(data)} bytes exceeds the limit of {_LONGEST_ENCODED}"
+        )
 
 
 def _server(fields: Any) -> Server:
-    if isinstance(fields, list):  # Go's order of declaration
+    if isinstance(fields, list):  # the field order of the Go struct
         suffrage, id_, address = fields[0], fields[1], fields[2]
     else:
         suffrage, id_, address = fields.get(b"Suffrage", 0), fields.get(b"ID"), fields.get(b"Address")
@@ -217,6 +230,6 @@ def _server(fields: Any) -> Server:
 def _text(raw: Any) -> str:
     if raw is None:
         return ""
-    if not isinstance(raw, bytes):  # bytes(n) of a number would be n zeros
-        raise TypeError(f"text expected and not {raw!r}")
+    if not isinstance(raw, bytes):  # do not convert: bytes(n) would turn a number into n zero bytes
+        raise TypeError(f"expected a string, got {raw!r}")
     return raw.decode()

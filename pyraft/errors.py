@@ -1,37 +1,39 @@
-"""Every exception pyraft raises on purpose, by what the caller should do next.
+"""The exceptions that pyraft raises, organized by what the caller should do next.
 
-RaftError
-├── NotAppliedError             safe to retry: the command is in nobody's log
-│   ├── NotLeaderError            ... on another server, if it names one
-│   ├── EnqueueTimeoutError       ... later: too many commands are waiting
-│   ├── CommandTooLargeError      ... in smaller pieces
-│   ├── LeadershipTransferInProgressError
-│   ├── QuorumLossError           ... once the unreachable voters are back or removed
-│   ├── NotStartedError
-│   └── ForkedProcessError        ... in the process that opened the server
-├── OutcomeUnknownError         do not retry blindly: it may still be applied
-│   ├── LeadershipLostError
-│   ├── AbortedByRestoreError
-│   └── SessionEndedError         ... or it was applied before the session ended
-├── ConflictError               nothing changed: look at what is there and decide anew
-├── StateFullError              nothing changed: delete something first
-├── CommandFailedError          the state machine's own answer; .kind names it
-├── LockTimeoutError            (also a TimeoutError) others had the lock all the time
-├── LockLostError               stop: another one may have the lock
-├── RaftShutdownError           .outcome_unknown tells which of the two
-├── NodeFailedError             this server must be restarted or repaired
-│   ├── StorageError → StoreFullError, CorruptStoreError
-│   └── FSMFailedError
-├── ConfigError                 (also a ValueError) fix the call
-│   └── ForeignLogError           ... or rather the directory of the server that it names
-├── WouldDeadlockError          (also a RuntimeError) waited where waiting can never end
-├── ShutdownTimeoutError        (also a TimeoutError) user code does not return
-├── LogNotFoundError            (also a KeyError)
-├── ReadTimeoutError            (also a TimeoutError) ask again: a read changes nothing
-└── CantBootstrapError, NotVoterError, NothingNewToSnapshotError, SnapshotFailedError, TransferFailedError,
-    UnsupportedProtocolError, TransportError → NotDeliveredError
+::
 
-Imports nothing of pyraft, so that every layer may use it.
+    RaftError
+    ├── NotAppliedError               The command is not in any log, so a retry is safe.
+    │   ├── NotLeaderError            Retry on the leader.
+    │   ├── EnqueueTimeoutError       Retry later.
+    │   ├── CommandTooLargeError      Split the command.
+    │   ├── LeadershipTransferInProgressError
+    │   ├── QuorumLossError           Restart or remove the unreachable voters first.
+    │   ├── NotStartedError           Start the server first.
+    │   └── ForkedProcessError        Use the server in the process that opened it.
+    ├── OutcomeUnknownError           The command may be applied, so do not retry blindly.
+    │   ├── LeadershipLostError
+    │   ├── AbortedByRestoreError
+    │   └── SessionEndedError
+    ├── ConflictError                 Read the current values and try again.
+    ├── StateFullError                Delete something first.
+    ├── CommandFailedError            The state machine returned an error; see ``kind``.
+    ├── LockTimeoutError              Other clients held the lock.
+    ├── LockLostError                 Stop working, because another client may hold the lock.
+    ├── RaftShutdownError             Check ``outcome_unknown`` before a retry.
+    ├── NodeFailedError               Restart or repair this server.
+    │   ├── StorageError → StoreFullError, CorruptStoreError
+    │   └── FSMFailedError
+    ├── ConfigError                   Fix the argument or setting.
+    │   └── ForeignLogError           Fix the data directory of the named server.
+    ├── WouldDeadlockError            Wait on another thread, or use ``await``.
+    ├── ShutdownTimeoutError          Application code did not return.
+    ├── LogNotFoundError
+    ├── ReadTimeoutError              Retry; reads have no side effects.
+    └── CantBootstrapError, NotVoterError, NothingNewToSnapshotError, SnapshotFailedError,
+        TransferFailedError, UnsupportedProtocolError, TransportError → NotDeliveredError
+
+This module imports nothing else from pyraft, so every layer can use it.
 """
 
 from __future__ import annotations
@@ -39,30 +41,38 @@ from __future__ import annotations
 from typing import Any
 
 REJOIN = (
-    "If the other servers have a majority without this one, move its data directory away and start it with an "
-    "empty one: it rejoins as a new member. If they have not, this may be the last copy of committed entries: "
-    "keep it, and bring back what is missing. Cut nothing off: votes and acknowledgements may rest on what is lost"
+    "If the other servers have a quorum without this one, move its data directory aside and restart it "
+    "with an empty one; it will rejoin as a new member. Otherwise, this may be the last copy of committed "
+    "entries: keep it and restore what is missing. Do not truncate any file, because votes and "
+    "acknowledged writes may depend on the lost data"
 )
-"""What to do about a CorruptStoreError, for the end of its text."""
+"""Recovery advice that is appended to the message of a CorruptStoreError."""
 
 
 class RaftError(Exception):
-    """Base class; catch it to catch everything pyraft raises on purpose."""
+    """The base class of all exceptions that pyraft defines."""
 
 
 class NotAppliedError(RaftError):
-    """The command was refused before it reached any log.  Retrying is safe."""
+    """The command was rejected before it reached any log, so it is safe to retry."""
 
 
 class NotLeaderError(NotAppliedError):
-    """Only the leader takes commands; ``leader_id`` and ``leader_address`` name it if it is known."""
+    """The operation must run on the leader, and this server is not the leader.
+
+    Retry on the leader. If no leader is known, retry after an election timeout.
+
+    Attributes:
+        leader_id: The leader's ID, or None if no leader is known.
+        leader_address: The leader's Raft address, or None if no leader is known.
+    """
 
     def __init__(self, server: str, leader_id: str | None = None, leader_address: str | None = None) -> None:
         self._server = server
         self.leader_id = leader_id
         self.leader_address = leader_address
         if leader_id is None:
-            advice = "no leader is known yet; try any server again after an election timeout"
+            advice = "no leader is known yet; retry on any server after an election timeout"
         else:
             advice = f"send the command to {leader_id} at {leader_address}"
         super().__init__(f"{server} is not the leader: {advice}")
@@ -72,57 +82,75 @@ class NotLeaderError(NotAppliedError):
 
 
 class EnqueueTimeoutError(NotAppliedError, TimeoutError):
-    """The queue of commands stayed full for the whole timeout."""
+    """The operation could not be started before its timeout expired, and nothing was changed.
+
+    For a command, this means that the proposal queue stayed full. Retry later, or reduce the load. This
+    exception is also a ``TimeoutError``.
+    """
 
 
 class CommandTooLargeError(NotAppliedError, ValueError):
-    """More than one message can carry; such an entry could be stored but never replicated."""
+    """The command or request exceeds the size limit, such as ``Config.max_command_bytes``.
+
+    Split it, or store the data elsewhere and replicate a reference. This exception is also a ``ValueError``.
+    """
 
 
 class LeadershipTransferInProgressError(NotAppliedError):
-    """The leader is handing over and takes no commands meanwhile."""
+    """The leader is transferring leadership and does not accept commands. Retry after the transfer."""
 
 
 class QuorumLossError(NotAppliedError):
-    """The leader rejected a removal or demotion because too few of the remaining voters are reachable."""
+    """The leader rejected a removal or demotion because too few of the remaining voters are reachable.
+
+    Nothing was changed. Restart the unreachable voters, or remove them first.
+    """
 
 
 class NotStartedError(NotAppliedError):
-    """The server has not been started: call start(), or use it in a with block."""
+    """The server has not been started. Call ``start()``, or use the server in a ``with`` block."""
 
 
 class ForkedProcessError(NotAppliedError):
-    """The server belongs to the process that opened it, and this is a forked child."""
+    """An object that was opened before a ``fork`` was used in the child process.
+
+    The object's threads exist only in the parent. Open it in the process that uses it.
+    """
 
 
 class OutcomeUnknownError(RaftError):
-    """The command reached a log and its fate is open.
+    """The command may or may not be applied, because it may already be in a log.
 
-    It may be applied later, or never.  Retry only commands that the FSM can
-    recognise as duplicates (Raft paper §8: a client id and a serial number).
+    Retry only if the command is idempotent or the state machine detects duplicates, for example by client ID
+    and sequence number (section 8 of the Raft paper).
     """
 
 
 class LeadershipLostError(OutcomeUnknownError):
-    """This server stopped leading after the command had reached its log."""
+    """This server lost leadership after it appended the command. The next leader may still commit it."""
 
 
 class AbortedByRestoreError(OutcomeUnknownError):
-    """An external snapshot replaced the log while the command was in flight."""
+    """``Raft.restore`` replaced the cluster's state while the command was in flight."""
 
 
 class SessionEndedError(OutcomeUnknownError):
-    """The session is over: its later commands are refused, and what was bound to it is gone.
+    """The client session has expired or was closed.
 
-    Commands of it that nobody answered may have been applied before.
+    The cluster rejects the session's later commands and has released its ephemeral keys and locks. Commands
+    that received no response may have been applied before the session ended, so read the state before you
+    retry them.
+
+    Attributes:
+        session: The ID of the session.
     """
 
     def __init__(self, session: int = 0) -> None:
         self.session = session
         super().__init__(
-            f"session {session} is over: it was ended, nobody heard of its client for its whole ttl, or a backup was "
-            f"restored. Commands of it that were not answered may have been applied: read the state before you repeat "
-            f"them. The next one needs another session, which a Client opens by itself"
+            f"session {session} has ended: it was closed, its TTL expired, or a backup was restored. "
+            "Commands that received no response may have been applied, so read the state before you retry "
+            "them. Further commands need a new session, which a Client opens automatically"
         )
 
     def __reduce__(self) -> tuple[type[SessionEndedError], tuple[int], dict[str, object]]:
@@ -130,31 +158,42 @@ class SessionEndedError(OutcomeUnknownError):
 
 
 class ConflictError(RaftError):
-    """An expectation was not met, and nothing changed.
+    """A compare-and-set failed because a key did not have the expected revision. Nothing was changed.
 
-    ``found`` has the revision of each key that was expected otherwise, 0 where there is no such key.
+    Read the current values and try again.
+
+    Attributes:
+        found: The current revision of each key that did not match, or 0 if the key does not exist.
     """
 
     def __init__(self, found: dict[str, int]) -> None:
         self.found = found
         few = ", ".join(f"{key!r}: {revision}" for key, revision in list(found.items())[:5])
         more = f" and {len(found) - 5} more" if len(found) > 5 else ""
-        super().__init__(f"nothing was changed: the revisions are {few}{more} (0 = no such key); decide anew")
+        super().__init__(
+            f"compare-and-set failed and nothing was changed: the current revisions are {few}{more} (0 "
+            "means that the key does not exist). Read the current values and try again"
+        )
 
     def __reduce__(self) -> tuple[type[ConflictError], tuple[dict[str, int]], dict[str, object]]:
         return type(self), (self.found,), self.__dict__
 
 
 class StateFullError(RaftError):
-    """The state has as much of something as was set for it, and nothing changed.  Deletes go on.
+    """The replicated state has reached one of its configured limits. Nothing was changed.
 
-    ``what`` names it: ``"bytes"``, ``"sessions"``, ``"tickets"`` (of locks and queues).
+    Deletes still succeed, so use them to free capacity.
+
+    Attributes:
+        what: The limit that was reached: ``"bytes"``, ``"sessions"`` or ``"tickets"``. Tickets are the
+            pending and granted requests for locks and queue items.
     """
 
     def __init__(self, what: str = "bytes") -> None:
         self.what = what
         super().__init__(
-            f"the state has as many {what} as it may have, and nothing was changed: end or delete something first"
+            f"the replicated state has reached its limit of {what}, and nothing was changed. Delete or "
+            "release something first"
         )
 
     def __reduce__(self) -> tuple[type[StateFullError], tuple[str], dict[str, object]]:
@@ -162,9 +201,12 @@ class StateFullError(RaftError):
 
 
 class CommandFailedError(RaftError):
-    """What a command of the state machine's own answered instead of a result, on every server alike.
+    """The state machine rejected a command or raised an exception for it, identically on every server.
 
-    ``kind`` is the name of the exception that it raised, or of the rule that speaks against the command.
+    Attributes:
+        kind: The name of the exception that the command raised, or of the rule that it violated.
+        text: The error message.
+        value: Additional data that the state machine attached to the error, or None.
     """
 
     def __init__(self, kind: str, text: str = "", value: Any = None) -> None:
@@ -178,19 +220,24 @@ class CommandFailedError(RaftError):
 
 
 class LockLostError(RaftError):
-    """The session that held the lock is over, or may be: another one may have it now."""
+    """The session that held the lock has ended or may have ended, so another client may hold the lock.
+
+    Stop the work that the lock protects, and verify what was done under it.
+    """
 
 
 class LockTimeoutError(RaftError, TimeoutError):
-    """The lock was not free in the time that the caller gave it."""
+    """The lock was not acquired within the timeout. This exception is also a ``TimeoutError``."""
 
 
 class RaftShutdownError(RaftError):
     """The server is shutting down or has stopped.
 
-    ``outcome_unknown`` is True when the command had reached the log, so that it may
-    still be applied; False when it certainly was not.  If the server stopped by itself, the
-    text and ``__cause__`` say why.
+    If the server stopped because of a failure, ``__cause__`` is that failure and the message includes it.
+
+    Attributes:
+        outcome_unknown: True if the command had reached the log and may still be applied. False if it was
+            definitely not applied, so that it is safe to retry on another server.
     """
 
     def __init__(
@@ -206,51 +253,74 @@ class RaftShutdownError(RaftError):
 
 
 _SHUT_DOWN = {
-    (False, False): "the server is shut down: open it again, or send the command to another server",
-    (True, False): "the server stopped after the command had reached its log: it may still be applied",
-    (False, True): "this server does not run any more: it stopped by itself",
+    (False, False): "the server is shut down. Open it again, or send the command to another server",
+    (
+        True,
+        False,
+    ): "the server stopped after the command had reached its log, so the command may still be applied",
+    (False, True): "the server has stopped because of a failure",
     (
         True,
         True,
-    ): "the server stopped by itself after the command had reached its log, so it may still be applied",
+    ): "the server failed after the command had reached its log, so the command may still be applied",
 }
-"""By whether the outcome is unknown, and whether the server failed."""
+"""The default messages, keyed by whether the outcome is unknown and whether the server failed."""
 
 
 class NodeFailedError(RaftError):
-    """This server can no longer keep its promises and has stopped."""
+    """The server cannot continue safely and has stopped.
+
+    ``Raft.failure`` holds the error. Fix the cause and restart the server.
+    """
 
 
 class StorageError(NodeFailedError):
-    """The disk or the store failed.  What was being written may or may not be there."""
+    """The disk or a store failed. A write that was in progress may or may not have been stored."""
 
 
 class StoreFullError(StorageError):
-    """The disk or the store's size limit is full.  Nothing of the write is stored."""
+    """The disk is full or the store has reached its size limit. No part of the write was stored."""
 
 
 class CorruptStoreError(StorageError):
-    """Stored bytes are not what was written, or contradict what Raft guarantees."""
+    """Stored data differs from what was written or violates a Raft invariant.
+
+    The message explains how to recover. Do not truncate or edit the files.
+    """
 
 
 class FSMFailedError(NodeFailedError):
-    """The user's state machine failed in a way that depends on this server."""
+    """The state machine failed in a way that may be specific to this server.
+
+    The server stops so that its state cannot diverge from that of the other servers. See ``FSM.is_fatal``.
+    """
 
 
 class ConfigError(RaftError, ValueError):
-    """A setting or an argument is invalid; the text says which value works."""
+    """A setting or an argument is invalid. This exception is also a ``ValueError``."""
 
 
 class ForeignLogError(ConfigError):
-    """The server that was to be added has the log of another cluster, or a damaged one.  Nothing has changed."""
+    """The server to be added has a corrupt log or the log of another cluster. Nothing was changed.
+
+    Check that the server uses the right data directory, or restart it with an empty one.
+    """
 
 
 class WouldDeadlockError(RaftError, RuntimeError):
-    """Waiting here could never end: on a pyraft thread, or where an asyncio loop runs."""
+    """A blocking call was made on a pyraft thread or on a thread that runs an asyncio event loop.
+
+    Blocking there could deadlock. Use ``await`` or ``add_done_callback``, or make the call on another thread.
+    This exception is also a ``RuntimeError``.
+    """
 
 
 class LogNotFoundError(RaftError, KeyError):
-    """The log holds no entry at that index."""
+    """The log has no entry at the requested index. This exception is also a ``KeyError``.
+
+    Attributes:
+        index: The requested index.
+    """
 
     def __init__(self, index: int) -> None:
         self.index = index
@@ -260,44 +330,50 @@ class LogNotFoundError(RaftError, KeyError):
         return type(self), (self.index,), self.__dict__
 
     def __str__(self) -> str:
-        return str(self.args[0])  # KeyError would show the repr
+        return str(self.args[0])  # KeyError.__str__ would add quotes
 
 
 class CantBootstrapError(RaftError):
-    """Bootstrapping works only on a server without state, and not on a candidate or leader."""
+    """The server cannot be bootstrapped because it already has state, or is a candidate or the leader."""
 
 
 class NotVoterError(RaftError):
-    """The operation needs this server to be a voter of the configuration."""
+    """The operation requires a voter, and the server is not one or is not yet allowed to vote."""
 
 
 class NothingNewToSnapshotError(RaftError):
-    """Nothing was ever applied, so there is no state to take a snapshot of."""
+    """No entry has ever been applied, so there is no state to take a snapshot of."""
 
 
 class SnapshotFailedError(RaftError):
-    """A snapshot was not taken, or not stored; the server goes on without it."""
+    """A snapshot or backup could not be created, stored or loaded. The server keeps running."""
 
 
 class TransferFailedError(RaftError):
-    """Leadership was not handed over; the text says where it stopped.  Who leads goes on leading."""
+    """A leadership transfer did not complete. The message names the step that failed."""
 
 
 class ReadTimeoutError(RaftError, TimeoutError):
-    """A read index was not confirmed, or not applied here, in the time that the caller gave it."""
+    """A linearizable read timed out before its read index was confirmed and applied locally.
+
+    Reads have no side effects, so it is safe to retry. This exception is also a ``TimeoutError``.
+    """
 
 
 class UnsupportedProtocolError(RaftError):
-    """The other server speaks a protocol version or lacks a call that this needs."""
+    """The other server uses an incompatible protocol version or does not implement a required RPC."""
 
 
 class TransportError(RaftError):
-    """A peer could not be reached, did not answer in time, or answered with an error."""
+    """A peer was unreachable, did not respond in time or responded with an error."""
 
 
 class NotDeliveredError(TransportError):
-    """Nothing of the message reached who was to answer it, so that sending it again is safe."""
+    """The request did not reach its handler on the other server, so it is safe to send it again."""
 
 
 class ShutdownTimeoutError(RaftError, TimeoutError):
-    """User code (an FSM, a callback, an observer) did not return while the server shut down."""
+    """Application code, such as the state machine, a callback or an observer, did not return during shutdown.
+
+    The message names the thread and shows its stack. This exception is also a ``TimeoutError``.
+    """

@@ -1,4 +1,4 @@
-"""What users implement: the state machine that the replicated log drives."""
+"""The interfaces of the state machine that an application implements."""
 
 from __future__ import annotations
 
@@ -29,47 +29,55 @@ _SERVER_ERRNOS = frozenset(
 
 
 class FSM(ABC):
-    """Your state machine.  pyraft calls it from one thread, in log order.
+    """The application's finite state machine, to which pyraft applies committed commands.
 
-    Every server runs ``apply`` for every committed command, and again after a restart for
-    the commands since the last snapshot.  So each start needs a new object.
+    pyraft calls its methods from one thread, in log order. Every server calls ``apply`` for every committed
+    command. After a restart, a server restores the latest snapshot and applies the later commands again, so
+    each start needs a new instance.
     """
 
     @abstractmethod
     def apply(self, log: Log) -> Any:
-        """Change the state as ``log.data`` says; return what the caller of Raft.apply() gets.
+        """Apply a committed command to the state and return the result for the caller of ``Raft.apply``.
 
-        Called on the ``pyraft-<id>-fsm`` thread.  Let the result depend on the state and the
-        command only: no clock, no randomness, no iteration over a set, no call whose answer
-        may differ on another server.
+        This method runs on the ``pyraft-<id>-fsm`` thread and must be deterministic: its effect and result
+        may depend only on the state and the command. Do not read the clock, use randomness, iterate over a
+        set or make any call whose result could differ between servers.
 
-        Raise to report an application error: the caller gets your exception from its
-        future, and the log goes on.  What you raise must be as deterministic as a result.
-        Errors that depend on the server (see ``is_fatal``) stop it with FSMFailedError:
-        going on would be silent divergence.
+        Raise an exception to report an application error. The caller receives it through the future, and the
+        server continues with the next command. Exceptions must be as deterministic as results. An error that
+        is specific to this server (see ``is_fatal``) stops the server with FSMFailedError, because its state
+        would otherwise diverge silently.
+
+        Args:
+            log: The committed entry. ``log.data`` is the command.
         """
 
     @abstractmethod
     def snapshot(self) -> FSMSnapshot | bytes:
-        """Capture the state at this point: quickly, because no command is applied meanwhile.
+        """Capture the current state.
 
-        Called on the FSM thread.  Return bytes, or an FSMSnapshot that is written later on a
-        thread of its own while ``apply`` goes on.
+        This method runs on the FSM thread and should return quickly, because no commands are applied in the
+        meantime.
+
+        Returns:
+            The serialized state, or an ``FSMSnapshot`` that is written later on another thread while commands
+            continue to be applied.
         """
 
     @abstractmethod
     def restore(self, source: BinaryIO) -> None:
-        """Replace the whole state by the snapshot that ``source`` reads.  Read it from front to end: it need not have
-        ``seek``.
+        """Replace the entire state with the snapshot in ``source``.
 
-        Called on the FSM thread, never together with ``apply``.
+        This method runs on the FSM thread, never concurrently with ``apply``. Read ``source`` sequentially,
+        because it may not support ``seek``.
         """
 
     def is_fatal(self, error: Exception) -> bool:
-        """Tell whether ``error``, raised by ``apply``, depends on this server alone.
+        """Return whether an exception raised by ``apply`` is specific to this server.
 
-        True stops the server with FSMFailedError.  The default says so of MemoryError and of
-        an OSError that speaks of a full or failing disk or of exhausted handles.
+        If so, the server stops with FSMFailedError. By default, the fatal errors are MemoryError and any
+        OSError that indicates a full or failing disk, or a lack of memory or file descriptors.
         """
         if isinstance(error, MemoryError):
             return True
@@ -77,48 +85,53 @@ class FSM(ABC):
 
 
 class BatchingFSM(FSM):
-    """An FSM that takes many committed commands in one call."""
+    """A state machine that applies several committed commands in one call."""
 
     @abstractmethod
     def apply_batch(self, logs: Sequence[Log]) -> Sequence[Any]:
-        """Apply ``logs`` in order; return one result for each.
+        """Apply ``logs`` in order and return one result for each entry.
 
-        A result that is an exception is delivered as that command's error.  Raising, or
-        returning another number of results, stops the server with FSMFailedError.
+        A result that is an exception instance is delivered as that command's error. If this method raises or
+        returns the wrong number of results, the server stops with FSMFailedError.
         """
 
     def apply(self, log: Log) -> Any:
-        """Apply a single command: a batch of one."""
+        """Apply a single command as a batch of one."""
         return self.apply_batch([log])[0]
 
 
 class ConfigurationStore(FSM):
-    """An FSM that also wants to know every committed configuration, in log order."""
+    """A state machine that is also notified of every committed configuration, in log order."""
 
     @abstractmethod
     def store_configuration(self, index: int, configuration: Configuration) -> None:
-        """Take note of the configuration committed at ``index``.  On the FSM thread."""
+        """Record the configuration that was committed at ``index``. This method runs on the FSM thread."""
 
 
 class BackupRewriter(FSM):
-    """An FSM that adjusts a backup before the cluster adopts it.  Internal; ``Sessions`` implements it."""
+    """A state machine that adjusts a backup before the cluster adopts it.
+
+    This interface is internal. ``Sessions`` implements it.
+    """
 
     @abstractmethod
     def restore_backup(self, source: BinaryIO, index: int) -> bool:
-        """Replace the state as ``restore`` does, then adjust it; return whether it differs from the backup.
+        """Replace the state as ``restore`` does, adjust it, and return whether it now differs from the
+        backup.
 
-        Called only on the leader that runs ``Raft.restore``, on the FSM thread.  If it returns True, every
-        server receives a new snapshot of the adjusted state in place of the backup.
+        This method is called on the FSM thread, and only on the leader that runs ``Raft.restore``. If it
+        returns True, every server receives a new snapshot of the adjusted state in place of the backup.
 
         Args:
-            index: the log index that the restored state will have.
+            source: The snapshot data of the backup.
+            index: The log index that the restored state will have.
         """
 
 
 def refuse_coroutines(fsm: FSM) -> None:
-    """Raise ConfigError if a method of ``fsm`` is one that a call does not run.
+    """Raise ConfigError if a method of ``fsm`` is a coroutine function or a generator function.
 
-    Commands would be acknowledged, and change nothing.
+    Calling such a method does not run its body, so commands would be acknowledged without any effect.
     """
     names = ["apply", "snapshot", "restore", "is_fatal"]
     if isinstance(fsm, BatchingFSM):
@@ -130,21 +143,21 @@ def refuse_coroutines(fsm: FSM) -> None:
         kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
         if any(is_kind(method) for is_kind in kinds):
             raise ConfigError(
-                f"{type(fsm).__name__}.{name} is no plain function: pyraft calls it on a thread where nobody awaits "
-                f"anything. Write it without async and yield"
+                f"{type(fsm).__name__}.{name} must be a plain function, because pyraft calls it on a thread "
+                "without an event loop. Define it without async or yield"
             )
 
 
 class FSMSnapshot(ABC):
-    """A captured state that can be written while commands go on being applied."""
+    """A point-in-time copy of the state that can be written while later commands are applied."""
 
     @abstractmethod
     def persist(self, sink: SnapshotSink) -> None:
-        """Write everything to ``sink``.  Called once, on the ``pyraft-<id>-snap`` thread.
+        """Write the captured state to ``sink``.
 
-        An empty state needs some bytes, too: a snapshot that nothing was written to fails, for
-        it looks like one that was forgotten.
+        This method is called once, on the ``pyraft-<id>-snap`` thread. Write at least one byte even if the
+        state is empty: an empty snapshot is rejected because it usually indicates a missing write.
         """
 
     def release(self) -> None:  # noqa: B027  (optional to override)
-        """Free what was captured.  Always called once, after persist() or instead of it."""
+        """Free the captured state. This method is always called once, whether or not ``persist`` was called."""

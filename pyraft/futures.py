@@ -1,13 +1,13 @@
-"""Futures: what apply() and the other calls return.
+"""The futures that ``Raft.apply`` and the other asynchronous calls return.
 
-A ``RaftFuture`` is a ``concurrent.futures.Future`` that costs a fifth of one: its
-condition, waiters and callbacks are made only when somebody asks for them.  It is also
-safe where the original is not: finishing is an atomic claim, so of several finishers
-(an owner, a shutdown) exactly one wins, and cancelling a wait changes nothing inside.
+``RaftFuture`` is a ``concurrent.futures.Future`` at a fifth of the cost, because it creates its condition,
+waiters and callbacks only on demand. It also gives two additional guarantees. Completion is an atomic claim,
+so if several threads race to complete a future (for example its owner and a shutdown), exactly one wins.
+Canceling a wait has no effect on the operation.
 
-Every step that decides is a single atomic operation of CPython with its lock (``del`` of a
-slot, ``dict.setdefault``, ``deque.popleft``), and every pair of threads follows the same pattern:
-publish first, look second.
+The implementation takes no locks on its fast path. Every deciding step is a single operation that is atomic
+under the GIL (``del`` of a slot, ``dict.setdefault``, ``deque.popleft``). To avoid lost wakeups, each thread
+publishes its own change before it checks for the other thread's.
 """
 
 from __future__ import annotations
@@ -35,37 +35,41 @@ _FINISHED = "FINISHED"
 
 
 class RaftFuture(Future[T]):
-    """The outcome of a call, some time later.
+    """The eventual result of an asynchronous operation.
 
-    ``result``, ``exception``, ``add_done_callback``, ``concurrent.futures.wait`` and
-    ``as_completed`` work, and so does ``await`` from any running loop.  Callbacks run on a
-    pyraft thread (or at once, if it is done already): one that raises is logged, one that
-    blocks delays others, and none may wait for another pyraft future.
+    A ``RaftFuture`` is a ``concurrent.futures.Future`` and works with ``concurrent.futures.wait`` and
+    ``as_completed``. It can also be awaited in any asyncio event loop. It cannot be canceled.
 
-    Its methods are many because half of them are the standard's, and each has to be safe here.
+    Callbacks run on a pyraft thread, or immediately on the calling thread if the future is already done. An
+    exception in a callback is logged. A callback that blocks delays other callbacks, and a callback must not
+    wait for another pyraft future.
     """
 
-    # What every future needs.  The rest is in __dict__, which is not even made unless somebody waits
-    # or adds a callback: that halves what a command costs here, and the garbage collector's share.
+    # These slots are all that a future needs until it has a waiter or a callback. Everything else lives in
+    # __dict__, which is created lazily. This halves both the cost per command and the garbage collector's
+    # work.
     __slots__ = ("_exception", "_is_done", "_is_watched", "_result", "_runtime", "_unclaimed")
     _is_command = False
     _result: Any
 
     def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime  # the base class's __init__ would make a Condition: 0.6 µs
+        self._runtime = runtime  # skip the base class's __init__, which takes 0.6 µs to create a Condition
         self._is_done = False
-        self._unclaimed = True  # whoever deletes it is the one who finishes
-        self._is_watched = False  # there is more in __dict__
+        self._unclaimed = True  # the thread that deletes this slot completes the future
+        self._is_watched = False  # whether __dict__ may hold waiters or callbacks
 
-    # -- for the caller ----------------------------------------------------------------
+    # Methods for the caller
 
     def result(self, timeout: float | None = None) -> T:
-        """Block until done, at most ``timeout`` seconds; return the value or raise the error.
+        """Wait for the operation and return its result, or raise its exception.
+
+        Args:
+            timeout: Seconds to wait, or None for no limit.
 
         Raises:
-            TimeoutError: not done in time.  The operation itself goes on.
-            ConfigError: ``timeout`` is no number of seconds, and it is not done yet.
-            WouldDeadlockError: called on a pyraft thread or where an asyncio loop runs.
+            TimeoutError: If the future is not done in time. The operation continues.
+            ConfigError: If the future is not done and ``timeout`` is not a number.
+            WouldDeadlockError: If the call would block a pyraft thread or an asyncio event loop.
         """
         self._wait(timeout)
         if self._exception is not None:
@@ -78,7 +82,7 @@ class RaftFuture(Future[T]):
         return value
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Block like ``result``; return the error instead of raising it, None on success."""
+        """Wait like ``result``, and return the operation's exception, or None if it succeeded."""
         self._wait(timeout)
         if self._exception is not None:
             self._note_reading()
@@ -93,15 +97,15 @@ class RaftFuture(Future[T]):
         return not self._is_done
 
     def cancel(self) -> bool:
-        """Return False: what is on its way to other servers cannot be called back."""
+        """Return False, because an operation that may have reached other servers cannot be canceled."""
         return False
 
     def cancelled(self) -> bool:
-        """Return False, because the operation cannot be cancelled."""
+        """Return False, because the operation cannot be canceled."""
         return False
 
     def add_done_callback(self, fn: Callable[[Future[T]], Any]) -> None:
-        """Call ``fn(self)`` once it is done; at once, on this thread, if it is."""
+        """Call ``fn(self)`` when the future is done, or immediately on this thread if it already is."""
         self._queue("_callbacks").append(fn)
         if self._is_done:
             self.run_callbacks()
@@ -118,28 +122,31 @@ class RaftFuture(Future[T]):
             try:
                 yield pause
             finally:
-                if not self._is_done:  # else whoever finished it took them all
+                if not self._is_done:  # otherwise the completing thread drains the queue
                     self._forget(wake)
         return self.result()
 
-    # -- for whoever owns the operation ------------------------------------------------
+    # Methods for the owner of the operation
 
     def try_set_result(self, value: T) -> bool:
-        """Finish with ``value`` unless somebody finished it before; return who won."""
+        """Resolve the future with ``value`` unless it is already done, and return whether this call did so."""
         return self._finish(value, None)
 
     def try_set_exception(self, error: BaseException) -> bool:
-        """Finish with ``error`` unless somebody finished it before; return who won."""
+        """Fail the future with ``error`` unless it is already done, and return whether this call did so."""
         return self._finish(None, error)
 
     def try_set_raised(self, error: BaseException, on_read: Callable[[], None]) -> bool:
-        """Finish with an exception of the state machine's; ``on_read`` is called by whoever looks at it."""
-        self.__dict__["_on_read"] = on_read  # first: whoever reads looks for it
+        """Fail the future like ``try_set_exception``, with an exception that the state machine raised.
+
+        ``on_read`` is called whenever a caller retrieves the exception.
+        """
+        self.__dict__["_on_read"] = on_read  # set before completion, so that every reader finds it
         return self._finish(None, error)
 
     @property
     def has_raised(self) -> bool:
-        """Whether the state machine raised for this command: that is its answer."""
+        """Whether the future's exception was raised by the state machine, as the command's result."""
         return "_on_read" in self.__dict__
 
     def _note_reading(self) -> None:
@@ -148,25 +155,28 @@ class RaftFuture(Future[T]):
             on_read()
 
     def try_finish_quietly(self, value: T | None, error: BaseException | None) -> bool:
-        """Finish and wake whoever waits, but leave the callbacks to ``run_callbacks``.
+        """Complete the future and wake its waiters, but leave the callbacks for ``run_callbacks``.
 
-        For a thread that has many futures to finish and callbacks it cannot trust to return.
+        This lets a thread complete many futures without being held up by a callback that blocks.
+
+        Returns:
+            False if the future was already done.
         """
         return self._finish(value, error, run_callbacks=False)
 
     def run_callbacks(self) -> None:
-        """Call the callbacks that have not been called yet.  The future must be done."""
+        """Run the callbacks that have not run yet. The future must be done."""
         _call_all(self._queue("_callbacks"), self)
 
     def set_result(self, result: T) -> None:
         """Resolve the future, or raise InvalidStateError if it is already done."""
         if not self._finish(result, None):
-            raise InvalidStateError("the future is done already")
+            raise InvalidStateError("the future is already done")
 
     def set_exception(self, exception: BaseException | None) -> None:
         """Fail the future, or raise InvalidStateError if it is already done."""
         if not self._finish(None, exception):
-            raise InvalidStateError("the future is done already")
+            raise InvalidStateError("the future is already done")
 
     def set_running_or_notify_cancel(self) -> bool:
         """Return True, because the future is running from the moment it is created."""
@@ -179,7 +189,7 @@ class RaftFuture(Future[T]):
             return False
         self._result = value
         self._exception = error
-        self._is_done = True  # published last; look for waiters only after it
+        self._is_done = True  # publish after the outcome, and before checking for waiters
         if self._is_watched:
             self._tell_watchers(run_callbacks)
         return True
@@ -193,7 +203,7 @@ class RaftFuture(Future[T]):
         if run_callbacks and "_callbacks" in attributes:
             self.run_callbacks()
 
-    # -- waiting -------------------------------------------------------------------------
+    # Waiting
 
     def _wait(self, timeout: float | None) -> None:
         if self._is_done:
@@ -203,44 +213,48 @@ class RaftFuture(Future[T]):
         if reason is not None:
             self._check_not_forked()
             raise WouldDeadlockError(
-                f"waiting for this future here could never end, because {reason}: "
-                f"use add_done_callback(), or await it inside a coroutine"
+                f"waiting for this future here could deadlock, because {reason}. Use add_done_callback(), "
+                "or await it in a coroutine"
             )
         signal = self._runtime.caller_signal(self._is_command)
         wake = signal.set
-        self._queue("_wakers").append(wake)  # apart from users' callbacks, which may block
+        self._queue("_wakers").append(wake)  # separate from the callbacks, which may block
         if self._is_done:
             return
         if not signal.wait(timeout) and not self._is_done:
             self._forget(wake)
-            raise TimeoutError(f"not done after {timeout:g} s; the operation itself goes on")
+            raise TimeoutError(
+                f"the future is not done after {timeout:g} s; the operation is still in progress"
+            )
 
     def _check_not_forked(self) -> None:
         if self._runtime.is_forked():
             raise WouldDeadlockError(
-                "waiting for this future here could never end, because this is a forked child, and the server's "
-                "threads stayed in its parent: wait there, or open a server in this process"
+                "waiting for this future here would deadlock, because this is a forked child and the "
+                "server's threads run only in the parent. Wait in the parent, or open a server in this "
+                "process"
             )
 
     def _forget(self, wake: Callable[[], None]) -> None:
-        """Nobody waits with ``wake`` any more; kept, they would pile up under a polling caller."""
+        """Remove the waker of an abandoned wait, so that wakers do not accumulate while a caller polls."""
         try:
             self._queue("_wakers").remove(wake)
         except (ValueError, IndexError):
-            pass  # it was called, or another thread changed the queue meanwhile
+            pass  # already called, or another thread modified the queue concurrently
 
     def _queue(self, name: str) -> deque[Callable[..., Any]]:
-        """The queue ``_wakers`` (who waits) or ``_callbacks`` (what users added), made on demand."""
+        """Return the ``_wakers`` or ``_callbacks`` queue, creating it on first use."""
         queue: deque[Callable[..., Any]] | None = self.__dict__.get(name)
         if queue is None:
             queue = self.__dict__.setdefault(name, deque())
-        # By each, as another may have made the queue; and before the caller looks whether it is done.
+        # Every caller sets the flag, because the thread that created the queue may not have set it yet. It
+        # must be set before the caller checks whether the future is done.
         self._is_watched = True
         return queue
 
-    # -- what concurrent.futures.wait and as_completed look at ---------------------------
+    # Private attributes that concurrent.futures.wait and as_completed use
 
-    if not TYPE_CHECKING:  # to type checkers they are the base class's attributes
+    if not TYPE_CHECKING:  # type checkers see the base class's attributes instead
 
         @property
         def _condition(self) -> Any:
@@ -248,13 +262,17 @@ class RaftFuture(Future[T]):
             if condition is None:
                 condition = self.__dict__.setdefault("_lazy_condition", _Condition(self))
             self._is_watched = True
-            if self._is_done:  # whoever finished it may have looked before
+            if self._is_done:  # the completing thread may have checked before the condition existed
                 self._tell_standard_waiters(condition)
             return condition
 
         @property
         def _state(self) -> str:
-            """Changes only under the condition, as those functions rely on: else they count it twice."""
+            """The state in the base class's terms.
+
+            Once a condition exists, the state changes only while it is held. Otherwise ``wait`` and
+            ``as_completed`` could count the future twice.
+            """
             has_changed = self._is_done and (
                 "_lazy_condition" not in self.__dict__ or "_is_told" in self.__dict__
             )
@@ -266,9 +284,9 @@ class RaftFuture(Future[T]):
             return waiters
 
     def _tell_standard_waiters(self, condition: Any) -> None:
-        """Those who were there before; who comes later sees that it is finished."""
+        """Notify the existing ``concurrent.futures`` waiters, once. Later waiters see the finished state."""
         if "_is_told" in self.__dict__ or not condition.lock.acquire(blocking=False):
-            return  # whoever has it does this on letting go
+            return  # already notified, or the lock's holder notifies when it releases the lock
         try:
             if "_is_told" in self.__dict__:
                 return
@@ -284,15 +302,16 @@ class RaftFuture(Future[T]):
 
 
 class _Condition:
-    """What concurrent.futures.wait and as_completed lock while they look at a future.
+    """The lock that ``concurrent.futures.wait`` and ``as_completed`` hold while they inspect a future.
 
-    No thread of ours may wait for that lock: a KeyboardInterrupt in there leaves it locked for ever.
+    A pyraft thread must never block on this lock, because a KeyboardInterrupt in those functions can leave it
+    locked permanently.
     """
 
     __slots__ = ("future", "lock")
 
     def __init__(self, future: RaftFuture[Any]) -> None:
-        self.future: RaftFuture[Any] | None = future  # until its waiters are told
+        self.future: RaftFuture[Any] | None = future  # cleared once its waiters are notified
         self.lock = new_condition()
 
     def acquire(self) -> bool:
@@ -301,7 +320,9 @@ class _Condition:
     def release(self) -> None:
         self.lock.release()
         future = self.future
-        if future is not None and future.done():  # after letting go: who finishes it tries the lock last
+        # Check after releasing the lock. The completing thread marks the future as done and then tries the
+        # lock, so at least one of the two threads notifies the waiters.
+        if future is not None and future.done():
             future._tell_standard_waiters(self)
 
     def __enter__(self) -> bool:
@@ -319,26 +340,28 @@ def _call_all(queue: deque[Callable[..., Any]], *arguments: RaftFuture[Any]) -> 
             return
         try:
             callback(*arguments)
-        except BaseException:  # whatever it is: the next callback, and this thread, must go on
-            _log.exception("a future's callback raised; nobody else is affected callback=%r", callback)
+        except BaseException:  # no exception may stop the remaining callbacks or this thread
+            _log.exception("ignoring an exception raised by a future's callback callback=%r", callback)
 
 
 class IndexFuture(RaftFuture[T]):
-    """A future of something that has a place in the log."""
+    """A future for an operation that has a log index."""
 
     __slots__ = ("_index",)
-    _index: int  # not there before it is known
+    _index: int  # unset until the index is known
 
     @property
     def index(self) -> int:
-        """The log index.
+        """The log index of the operation's entry.
 
         Raises:
-            InvalidStateError: not done yet.
-            RaftError: it failed before it had an index.
+            InvalidStateError: If the future is not done.
+            RaftError: If the operation failed before it was assigned an index.
         """
         if not self.done():
-            raise InvalidStateError("the index is known once the future is done: wait for result() first")
+            raise InvalidStateError(
+                "the index is not available until the future is done: wait for result() first"
+            )
         index: int = getattr(self, "_index", 0)
         if not index and self._exception is not None:
             raise self._exception
@@ -346,7 +369,10 @@ class IndexFuture(RaftFuture[T]):
 
 
 class ConfigurationFuture(IndexFuture["Configuration"]):
-    """The members of the cluster; done from the start.  ``index``: of their log entry, 0 if none."""
+    """The result of ``Raft.get_configuration``, which is always done.
+
+    ``index`` is the log index of the configuration, or 0 if the server has no configuration.
+    """
 
     @property
     def configuration(self) -> Configuration:
@@ -355,45 +381,45 @@ class ConfigurationFuture(IndexFuture["Configuration"]):
 
 
 class SnapshotFuture(RaftFuture["SnapshotMeta"]):
-    """A snapshot that is taken because somebody asked for it.  Its result is ``meta``."""
+    """A future for a requested snapshot or backup. Its result is the ``SnapshotMeta``."""
 
-    opener: Callable[[], BinaryIO]  # set before it is resolved
+    opener: Callable[[], BinaryIO]  # set before the future resolves
 
     @property
     def meta(self) -> SnapshotMeta:
-        """What the snapshot covers.
+        """The snapshot's metadata.
 
         Raises:
-            InvalidStateError: not done yet.
-            RaftError: it was not taken.
+            InvalidStateError: If the future is not done.
+            RaftError: If the snapshot failed.
         """
         if not self.done():
-            raise InvalidStateError("the snapshot is being taken: wait for result() first")
+            raise InvalidStateError("the snapshot is still in progress: wait for result() first")
         return self.result()
 
     def open(self) -> BinaryIO:
-        """A reader of its bytes, which the caller closes.  May be called until the store drops it.
+        """Open the snapshot's data for reading. The caller must close the returned file.
 
         Raises:
-            InvalidStateError: not done yet.
-            RaftError: it was not taken, or the store does not have it any more.
+            InvalidStateError: If the future is not done.
+            RaftError: If the snapshot failed or the snapshot store has since deleted it.
         """
-        self.meta  # noqa: B018  (raises if there is none)
+        self.meta  # noqa: B018  (raises if there is no snapshot)
         return self.opener()
 
 
 class ApplyFuture(IndexFuture[Any]):
-    """The outcome of a command: what ``FSM.apply`` returned or raised on this server."""
+    """A future for a command. Its outcome is what ``FSM.apply`` returned or raised on this server."""
 
     __slots__ = ()
     _is_command = True
 
     @property
     def response(self) -> Any:
-        """What ``FSM.apply`` returned; as ``result()``, but never blocks.
+        """The return value of ``FSM.apply``. This is the same as ``result()``, but it never blocks.
 
         Raises:
-            InvalidStateError: not done yet.
+            InvalidStateError: If the future is not done.
         """
         if not self.done():
             raise InvalidStateError("there is no response yet: wait for result() first")
@@ -401,7 +427,7 @@ class ApplyFuture(IndexFuture[Any]):
 
 
 class ShutdownFuture(RaftFuture[None]):
-    """The end of a server.  Waiting for it also waits for the thread that brings it."""
+    """A future for a server's shutdown. Waiting for it also joins the thread that completes it."""
 
     def __init__(self, runtime: Runtime, last_thread: Callable[[], Task | None]) -> None:
         super().__init__(runtime)
@@ -411,5 +437,5 @@ class ShutdownFuture(RaftFuture[None]):
         super()._wait(timeout)
         task = self._last_thread()
         if task is not None and self._runtime.must_not_wait() is None:
-            # It has nothing left to do but return, unless a callback of this future keeps it.
+            # The thread is about to exit, unless a callback of this future is holding it up.
             task.join(1.0)

@@ -1,9 +1,8 @@
-"""One entry of the replicated log, and the bytes it is stored and sent as.
+"""Log entries, and their encoding on disk and on the wire.
 
-An entry is encoded once, by the leader that appends it; the same protobuf bytes then
-go to its disk and to every follower, and followers store them as they came.  The
-message is raft-grpc-transport's ``Log``: index=1, term=2, type=3, data=4,
-extensions=5, appended_at=6 (google.protobuf.Timestamp).
+The leader encodes an entry once, when it appends the entry. The same protobuf bytes go to its disk and to
+every follower, and followers store them unchanged. The message is the ``Log`` of raft-grpc-transport:
+index=1, term=2, type=3, data=4, extensions=5, appended_at=6 (google.protobuf.Timestamp).
 """
 
 from __future__ import annotations
@@ -18,39 +17,41 @@ from .errors import CorruptStoreError
 
 
 class LogType(IntEnum):
-    """What an entry is for.  The numbers are on disk and on the wire: never renumber."""
+    """The type of a log entry. The numeric values are used on disk and on the wire and must not change."""
 
     COMMAND = 0
-    """Goes to the FSM."""
+    """An application command, which is applied to the state machine."""
     NOOP = 1
-    """First entry of a leader's term; commits what earlier terms left (§5.4.2, §8)."""
+    """The first entry of a leader's term. Committing it also commits the entries of earlier terms (§5.4.2,
+    §8).
+    """
     ADD_PEER_DEPRECATED = 2
     REMOVE_PEER_DEPRECATED = 3
     BARRIER = 4
-    """Resolves once every earlier command is applied; the FSM does not see it."""
+    """The entry that ``Raft.barrier`` appends. It is not passed to the state machine."""
     CONFIGURATION = 5
-    """A cluster configuration, in force as soon as it is in the log (dissertation §4.1)."""
+    """A cluster configuration, which takes effect as soon as it is in the log (dissertation §4.1)."""
 
 
 COMMAND = LogType.COMMAND
-"""The same, for what is done for every entry: Python 3.11 needs 0.3 µs to look up a member of an enum."""
+"""Alias of ``LogType.COMMAND`` for hot paths. An enum lookup takes 0.3 µs on Python 3.11."""
 _TYPES = {int(member): member for member in LogType}
 
 _FIELDS = ("_appended_at", "data", "encoded", "extensions", "index", "term", "type")
 
 
 class Log:
-    """One log entry.  Treat it as immutable: threads share it.
+    """A log entry. Treat it as immutable, because several threads share it.
 
     Attributes:
-        index: position in the log, from 1.
-        term: of the leader that appended it.
-        type: what it is for.
-        data: the command, or what the type needs.
-        extensions: opaque bytes that travel beside the data.
-        encoded: the protobuf bytes of this entry; made once, here, unless they are given.
-        appended_at: nanoseconds since the Unix epoch on the leader's clock, 0 if unknown.
-            For information only; clocks differ and jump.
+        index: The entry's position in the log, starting at 1.
+        term: The term of the leader that appended the entry.
+        type: The type of the entry.
+        data: The command, or the payload of another entry type.
+        extensions: Opaque bytes that are replicated along with ``data``.
+        encoded: The protobuf encoding of the entry.
+        appended_at: The leader's wall clock time at append, in nanoseconds since the Unix epoch, or 0 if
+            unknown. It is for information only, because clocks differ between servers and can jump.
     """
 
     __slots__ = _FIELDS
@@ -72,12 +73,12 @@ class Log:
         appended_at: int | bytes | None = 0,
         encoded: bytes | None = None,
     ) -> None:
-        """Make an entry.
+        """Create an entry.
 
         Args:
-            appended_at: None = read it from ``encoded`` when somebody asks for it; bytes = the part
-                of ``encoded`` that holds it, which is read then.
-            encoded: the entry's protobuf bytes if they are known already.
+            appended_at: The timestamp in nanoseconds. To decode it lazily, pass the part of ``encoded`` that
+                contains it, or None to search all of ``encoded``.
+            encoded: The protobuf encoding, if it is already known. Otherwise it is computed here.
         """
         self.index = index
         self.term = term
@@ -113,7 +114,7 @@ class Log:
     __hash__ = None  # type: ignore[assignment]
 
     def __getstate__(self) -> tuple[dict[str, Any] | None, dict[str, Any]]:
-        """For pickle and copy, as Python makes it of slots: a compiled class has none."""
+        """Return the state for pickle and copy in the default format for slots, which a compiled class lacks."""
         names = dict.fromkeys((*_FIELDS, *copyreg._slotnames(type(self))))  # type: ignore[attr-defined]
         return getattr(self, "__dict__", None) or None, {
             name: getattr(self, name) for name in names if hasattr(self, name)
@@ -124,7 +125,7 @@ class Log:
 
 
 def uvarint(value: int) -> bytes:
-    """``value`` (>= 0) as a protobuf varint."""
+    """Encode a non-negative integer as a protobuf varint."""
     if value < 0x80:
         return bytes((value,))
     out = bytearray()
@@ -136,24 +137,24 @@ def uvarint(value: int) -> bytes:
 
 
 _often = lru_cache(maxsize=256)(uvarint)
-"""``uvarint`` for what neighbours have in common: a term, a length, a second."""
+"""A cached ``uvarint`` for values that consecutive entries share, such as the term, a length or a second."""
 
 
 def timestamp_field(appended_at: int) -> bytes:
-    """Field 6 for an instant in nanoseconds; empty for 0, as an absent field reads."""
+    """Encode a time in nanoseconds as field 6. For 0, return no bytes, because an absent field decodes as 0."""
     if appended_at == 0:
         return b""
     seconds, nanos = divmod(appended_at, 1_000_000_000)
     inner = b""
     if seconds:
-        inner += b"\x08" + _often(seconds & 0xFFFFFFFFFFFFFFFF)  # int64: negatives take ten bytes
+        inner += b"\x08" + _often(seconds & 0xFFFFFFFFFFFFFFFF)  # a negative int64 takes ten bytes
     if nanos:
         inner += b"\x10" + uvarint(nanos)
     return b"\x32" + _often(len(inner)) + inner
 
 
 def encode_log(log: Log) -> bytes:
-    """The protobuf bytes of ``log``; fields in order, defaults left out, as Go writes them."""
+    """Encode ``log`` as Go does, with the fields in order and default values omitted."""
     term = b"\x10" + uvarint(log.term) if log.term else b""
     return _encode(log.index, term, log.type, log.data, log.extensions, timestamp_field(log.appended_at))
 
@@ -172,22 +173,22 @@ def _encode(index: int, term: bytes, type: LogType, data: bytes, extensions: byt
 
 
 class EntryEncoder:
-    """Encodes the entries of one batch: same term, same instant, consecutive indexes.
+    """An encoder for a batch of entries with the same term and timestamp and consecutive indexes.
 
-    A leader does this for every command, so what neighbours have in common (all of the index
-    but its last seven bits, the term, the length of the data) is encoded once for all of them.
+    The leader encodes every command, so the parts that consecutive entries share are encoded only once: the
+    index except for its low seven bits, the term and the length of the data.
     """
 
     def __init__(self, term: int, appended_at: int) -> None:
         self._term = b"\x10" + _often(term) if term else b""
         self._stamp = timestamp_field(appended_at)
-        self._high = -1  # index without its last seven bits
+        self._high = -1  # the index without its low seven bits
         self._high_bytes = b""
         self._length = -1
         self._before_data = b""
 
     def __call__(self, index: int, type: LogType, data: bytes, extensions: bytes) -> bytes:
-        """The bytes that ``encode_log`` would give."""
+        """Encode an entry. The result is identical to that of ``encode_log``."""
         if type or extensions or not data or index < 128:
             return _encode(index, self._term, type, data, extensions, self._stamp)
         if index >> 7 != self._high:
@@ -203,10 +204,10 @@ _INDEX_LOW = tuple(b"\x08" + bytes((low | 0x80,)) for low in range(128))
 
 
 def decode_log(encoded: bytes) -> Log:
-    """The entry that ``encoded`` holds.
+    """Decode a log entry.
 
     Raises:
-        CorruptStoreError: the bytes are no Log message, or of a type this version does not know.
+        CorruptStoreError: If ``encoded`` is not a valid Log message or has an unknown entry type.
     """
     index = term = type_number = 0
     data = extensions = b""
@@ -229,22 +230,23 @@ def decode_log(encoded: bytes) -> Log:
 
 
 class EntryDecoder:
-    """Decodes entries that stand one after the other, five times as fast as one by one.
+    """A decoder for consecutive entries that is five times as fast as ``decode_log``.
 
-    Of a command as our encoder and Go's write it, all but the data and its length is known from
-    the entry before: that is compared, not parsed.  Whatever looks otherwise is parsed.
+    When pyraft or Go encoded a command, the bytes before the data's length can be predicted from the previous
+    entry. The decoder compares those bytes instead of parsing them, and falls back to ``decode_log`` if they
+    differ.
     """
 
     def __init__(self) -> None:
-        self._high = -1  # index without its last seven bits
-        self._between = b""  # what stands between the low bits of the index and the data's length
+        self._high = -1  # the index without its low seven bits
+        self._between = b""  # the bytes between the low bits of the index and the length of the data
         self._term = 0
 
     def __call__(self, index: int, encoded: bytes) -> Log:
-        """As ``decode_log``; ``index`` is the entry's if all is well.
+        """Decode an entry that is expected to have ``index``. The result equals that of ``decode_log``.
 
         Raises:
-            CorruptStoreError: as ``decode_log``.
+            CorruptStoreError: If ``encoded`` is not a valid Log message or has an unknown entry type.
         """
         if index >> 7 == self._high:
             prefix = _INDEX_LOW[index & 0x7F] + self._between
@@ -253,11 +255,13 @@ class EntryDecoder:
                 length = encoded[at - 1]
                 if length >= 0x80:
                     more = encoded[at]
-                    length = length & 0x7F | more << 7 if more < 0x80 else len(encoded)  # too much
+                    # A length of more than two bytes is replaced by an impossible value, which forces the
+                    # slow path.
+                    length = length & 0x7F | more << 7 if more < 0x80 else len(encoded)
                     at += 1
                 end = at + length
                 left = len(encoded) - end
-                # Nothing more, or the timestamp.
+                # The data must be followed by nothing, or by the timestamp alone.
                 if left == 0 or (2 < left < 0x82 and encoded[end] == 0x32 and encoded[end + 1] == left - 2):
                     return Log(index, self._term, COMMAND, encoded[at:end], b"", encoded[end:], encoded)
         log = decode_log(encoded)
@@ -268,12 +272,14 @@ class EntryDecoder:
 
 
 _GO_ZERO_SECONDS = -62_135_596_800
-"""The beginning of the year 1, which stands for an unknown time in Go."""
+"""January 1 of year 1, which is Go's zero time and stands for an unknown timestamp."""
 
 
 @lru_cache(maxsize=256)
 def _appended_at_of_field(encoded: bytes) -> int:
-    """The entries of a batch share their instant, so that its bytes are nearly always known."""
+    """Decode a timestamp field. The cache almost always hits, because the entries of a batch share a
+    timestamp.
+    """
     return _appended_at_of(encoded)
 
 
@@ -292,7 +298,7 @@ def _appended_at_of(encoded: bytes) -> int:
 
 
 def _fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
-    """Yield (field number, value) of a protobuf message; unknown fields come along."""
+    """Yield the field number and value of every field in a protobuf message, including unknown fields."""
     position, end = 0, len(message)
     while position < end:
         tag, position = _read_uvarint(message, position)
@@ -306,9 +312,9 @@ def _fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
             elif wire_type in (1, 5):
                 length = 8 if wire_type == 1 else 4
             else:
-                raise CorruptStoreError(f"log entry bytes have the wire type {wire_type}")
+                raise CorruptStoreError(f"encoded log entry has the unsupported wire type {wire_type}")
             if position + length > end:
-                raise CorruptStoreError("log entry bytes end in the middle of a field")
+                raise CorruptStoreError("encoded log entry is truncated in the middle of a field")
             yield tag >> 3, message[position : position + length]
             position += length
 
@@ -321,4 +327,4 @@ def _read_uvarint(message: bytes, position: int) -> tuple[int, int]:
         if byte < 0x80:
             return value, at + 1
         shift += 7
-    raise CorruptStoreError("log entry bytes end in the middle of a number, or it is too long")
+    raise CorruptStoreError("encoded log entry has a truncated or overlong varint")

@@ -1,10 +1,9 @@
-"""The RPCs of Raft as values.  Transports turn them into bytes and back.
+"""The requests and responses of the Raft RPCs, which transports encode and decode.
 
-Field names follow hashicorp/raft.  Every request and answer carries the sender's id
-and address (``RpcHeader``); protocol version 3 is the only one pyraft speaks, versions
-2 and 3 the ones it accepts.
+Field names follow hashicorp/raft. Every request and response carries the sender's ID and address in an
+``RpcHeader``. pyraft sends protocol version 3 and accepts versions 2 and 3.
 
-Source: Raft paper, Figures 2 and 13; dissertation §9.6 (pre-vote), §3.10 (TimeoutNow).
+See Figures 2 and 13 of the Raft paper, and sections 9.6 (pre-vote) and 3.10 (TimeoutNow) of the dissertation.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ OLDEST_ACCEPTED_PROTOCOL_VERSION = 2
 
 @dataclass(frozen=True, slots=True)
 class RpcHeader:
-    """Who sends: ``id`` for life, ``addr`` as the configuration has it."""
+    """The sender's permanent ID, its address as listed in the configuration, and its protocol version."""
 
     id: str = ""
     addr: str = ""
@@ -29,14 +28,16 @@ class RpcHeader:
 
 
 ASKS_FOR_LEASE = 1
-"""A leader wants the promise that nobody else is elected for a while (rules/leases.py)."""
+"""The ``lease`` value with which a leader requests a read lease: the follower elects no other leader for a
+time.
+"""
 GIVES_LEASE_BACK = 2
-"""It does not count on such promises any more, in all of its term."""
+"""The ``lease`` value with which a leader releases its read leases for the rest of its term."""
 
 
 @dataclass(frozen=True, slots=True)
 class AppendEntriesRequest:
-    """Entries after (prev_log_entry, prev_log_term), or a heartbeat (see ``is_heartbeat``)."""
+    """A request to append entries after (``prev_log_entry``, ``prev_log_term``), or a heartbeat."""
 
     header: RpcHeader
     term: int
@@ -45,13 +46,15 @@ class AppendEntriesRequest:
     entries: Sequence[Log] = ()
     leader_commit_index: int = 0
     lineage: bytes = b""
-    """Checksums of the leader's log, at the previous entry at least (rules/lineage.py); only pyraft sends them."""
+    """Checksums of the leader's log, including one at the previous entry. Only pyraft sends this field."""
     lease: int = 0
-    """Of a heartbeat: ASKS_FOR_LEASE, GIVES_LEASE_BACK, or 0 = nothing is said; only pyraft sends it."""
+    """In a heartbeat, ASKS_FOR_LEASE, GIVES_LEASE_BACK or 0 for neither. Only pyraft sends this field."""
 
     @property
     def is_heartbeat(self) -> bool:
-        """True for Go's form of a heartbeat: it proves leadership and carries nothing else."""
+        """Whether this is a heartbeat as hashicorp/raft defines it: it has a term but no entries or log
+        position.
+        """
         return (
             not self.entries
             and self.prev_log_entry == 0
@@ -63,16 +66,24 @@ class AppendEntriesRequest:
 
 @dataclass(frozen=True, slots=True)
 class AppendEntriesResponse:
-    """``last_log`` hints where to retry; ``no_retry_backoff``: retry at once, the logs differ.
+    """A follower's response to an ``AppendEntriesRequest``.
 
-    ``hint_index`` and ``hint_term``, which only pyraft sends: the logs agree at most up to
-    there (rules.replication.agreement_bound); 0 = no hint.  Ahead of what was asked for, it is where
-    the peer's snapshot ends, before which the peer has nothing to compare with.  In the answer to a heartbeat:
-    the first entry that the peer does not know to be committed.
+    Only pyraft sends ``hint_index``, ``hint_term``, ``foreign`` and ``promised_ms``.
 
-    ``foreign``: the peer's log and the leader's are not one log, so it takes nothing.
-
-    ``promised_ms``: for how long from the request on the peer elects nobody else; only said to who asks.
+    Attributes:
+        last_log: The follower's last log index, as a hint for where to retry.
+        success: Whether the follower accepted the request.
+        no_retry_backoff: Whether the leader should retry immediately, because the request failed only on a
+            log mismatch.
+        hint_index: The highest index at which the two logs can match, or 0 for no hint. A value beyond the
+            request's previous entry is the end of the follower's snapshot, before which the follower has no
+            entries to compare. In response to a heartbeat, it is the first entry that the follower does not
+            know to be committed.
+        hint_term: The term that goes with ``hint_index``.
+        foreign: Whether the follower's log has a different history from the leader's, so that the follower
+            accepts no entries.
+        promised_ms: The length of the granted read lease: the milliseconds after the request during which the
+            follower will not help to elect another leader. It is set only if the leader requested a lease.
     """
 
     header: RpcHeader
@@ -96,7 +107,7 @@ class RequestVoteRequest:
     last_log_term: int
     leadership_transfer: bool = False
     lineage: bytes = b""
-    """Checksums of the candidate's log, as for AppendEntriesRequest."""
+    """Checksums of the candidate's log, as in ``AppendEntriesRequest``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +121,9 @@ class RequestVoteResponse:
 
 @dataclass(frozen=True, slots=True)
 class RequestPreVoteRequest:
-    """Would you vote for me in ``term``?  Nobody's term changes by the asking."""
+    """A request that checks whether the receiver would vote for the sender in ``term``, without changing any
+    term.
+    """
 
     header: RpcHeader
     term: int
@@ -130,7 +143,10 @@ class RequestPreVoteResponse:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNowRequest:
-    """Stand for election at once.  ``term``: the sender's, 0 = it does not say (a Go server)."""
+    """A request to start an election immediately, sent during a leadership transfer.
+
+    ``term`` is the sender's term, or 0 if the sender is a hashicorp/raft server, which does not send it.
+    """
 
     header: RpcHeader
     term: int = 0
@@ -138,40 +154,43 @@ class TimeoutNowRequest:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNowResponse:
-    """The acknowledgement of a request to start an election immediately."""
+    """The acknowledgment of a request to start an election immediately."""
 
     header: RpcHeader
 
 
 @dataclass(frozen=True, slots=True)
 class StandingRequest:
-    """What have you got?  Asked by a server with an empty directory before it may vote.
+    """A request for a peer's term, log position and configuration.
 
-    A call of pyraft's own service; Go servers do not know it.
+    A server with an empty data directory sends it during discovery, before it may vote. This RPC is a pyraft
+    extension that hashicorp/raft does not implement.
     """
 
     header: RpcHeader = field(default_factory=RpcHeader)
     first_members: Configuration = Configuration()
-    """The list that it would begin a cluster with."""
+    """The initial configuration with which the sender would bootstrap a cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class StandingResponse:
-    """The term, the last log index and the latest configuration that the answering server has on disk."""
+    """The term, last log index and latest configuration that the responding server has on disk."""
 
     header: RpcHeader
     term: int
     last_log: int
     configuration: Configuration = Configuration()
     first_members: Configuration = Configuration()
-    """The list that it would begin a cluster with, if its own disk is empty as well."""
+    """The initial configuration with which the responder would bootstrap a cluster, if it has no state
+    either.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexRequest:
-    """Up to where must a server have applied before it may answer a read that begins now?
+    """A request to the leader for the index that the sender must apply before it serves a linearizable read.
 
-    Asked of the leader.  A call of pyraft's own service; Go servers do not know it.
+    This RPC is a pyraft extension that hashicorp/raft does not implement.
     """
 
     header: RpcHeader
@@ -179,7 +198,7 @@ class ReadIndexRequest:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexResponse:
-    """``index`` was committed when the leader of ``term`` proved that it still led."""
+    """The read index, which was committed when the leader of ``term`` confirmed its leadership."""
 
     header: RpcHeader
     term: int
@@ -188,12 +207,15 @@ class ReadIndexResponse:
 
 @dataclass(frozen=True, slots=True)
 class AskRequest:
-    """A question of the program around one server to the program around another; pyraft only carries it.
+    """An application-defined request sent with ``Raft.ask``. pyraft does not interpret it.
 
-    It is meant for the server ``to`` ("": whoever gets it), and refused by any other one.
-    Without ``data`` it asks whether somebody answers there at all.  It arrives once or not at all: a transport must
-    never send it again by itself.
-    A call of pyraft's own service; Go servers do not know it.
+    Delivery is at most once, so a transport must never retry it. This RPC is a pyraft extension that
+    hashicorp/raft does not implement.
+
+    Attributes:
+        to: The ID of the intended receiver; any other server rejects the request. An empty ID matches any
+            server.
+        data: The payload. An empty payload only checks that the server responds.
     """
 
     header: RpcHeader
@@ -203,7 +225,7 @@ class AskRequest:
 
 @dataclass(frozen=True, slots=True)
 class AskResponse:
-    """What the program answered; or, with ``refusal``, why it was not asked."""
+    """The application's response in ``data``, or in ``refusal`` the reason why its handler was not called."""
 
     header: RpcHeader
     data: bytes = b""
@@ -212,9 +234,10 @@ class AskResponse:
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshotRequest:
-    """What the stream of ``size`` bytes that follows holds: everything up to (last_log_index, last_log_term).
+    """The header of a snapshot stream, which is followed by ``size`` bytes of data.
 
-    The cluster's members were ``configuration``, of the entry ``configuration_index``.
+    The snapshot covers all entries up to (``last_log_index``, ``last_log_term``). ``configuration`` is the
+    membership at that point, and ``configuration_index`` is the index of its entry.
     """
 
     header: RpcHeader
@@ -226,19 +249,24 @@ class InstallSnapshotRequest:
     size: int
     snapshot_version: int = 1
     lineage: bytes = b""
-    """Checksums of the log that it stands for, as for AppendEntriesRequest."""
+    """Checksums of the log that the snapshot replaces, as in ``AppendEntriesRequest``."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChunk:
-    """The next bytes of the snapshot on the same stream."""
+    """The next piece of data in a snapshot stream."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshotResponse:
-    """``success``: the snapshot is stored, or was not needed; ``foreign`` as for AppendEntriesResponse."""
+    """A follower's response to a snapshot stream.
+
+    Attributes:
+        success: Whether the follower stored the snapshot or did not need it.
+        foreign: Whether the follower's log has a different history from the leader's.
+    """
 
     header: RpcHeader
     term: int
@@ -255,7 +283,7 @@ Request = (
     | ReadIndexRequest
     | AskRequest
 )
-"""The requests of one message.  InstallSnapshot is a stream, and not among them."""
+"""Any request that consists of a single message. InstallSnapshot is excluded because it is a stream."""
 Response = (
     AppendEntriesResponse
     | RequestVoteResponse

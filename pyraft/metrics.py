@@ -1,9 +1,11 @@
-"""What a server counts: plain numbers, written by one thread each and read by anybody.
+"""The metrics of a server, and their export to Prometheus.
 
-``METRICS`` is the table of all names.  Read ``Raft.metrics()``, or let Prometheus do so: ``collector``.
+``METRICS`` describes every metric. Read the values with ``Raft.metrics()``, or register a ``collector`` with
+Prometheus.
 
-Times are counted per batch or request and never per command, with a clock that nothing is
-decided by, so that counting costs next to nothing and changes nothing.
+Each value is a plain number that one thread writes and any thread may read. Durations are measured per batch
+or request rather than per command, on a clock that no decision depends on, so collecting metrics costs very
+little and does not affect behavior.
 """
 
 from __future__ import annotations
@@ -29,11 +31,11 @@ TIMES = "times"
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One row: a name, its kind, its unit and what it says.
+    """The name, type, unit and description of a metric.
 
-    A counter only grows, a gauge is what it is now.  A histogram named ``x`` is several numbers:
-    ``x_count``, how many were measured; ``x_sum``, all of them together; and for each of
-    ``BOUNDS`` ``x_le_<bound>``, how many of them were at most that.
+    A counter only increases, and a gauge reports a current value. A histogram named ``x`` consists of several
+    values: ``x_count`` is the number of measurements, ``x_sum`` is their sum, and for each of the ``BOUNDS``,
+    ``x_le_<bound>`` is the number of measurements that are less than or equal to that bound.
     """
 
     name: str
@@ -43,89 +45,164 @@ class Metric:
 
 
 METRICS = (
-    Metric("elections_total", COUNTER, TIMES, "This server stood for election, pre-votes not counted."),
-    Metric("leaderships_total", COUNTER, TIMES, "This server became leader."),
-    Metric("appended_entries_total", COUNTER, ENTRIES, "Appended by this server as leader."),
-    Metric("appended_batches_total", COUNTER, TIMES, "It wrote its log as leader; entries share that."),
-    Metric("received_entries_total", COUNTER, ENTRIES, "Stored by this server as follower."),
+    Metric("elections_total", COUNTER, TIMES, "Elections that this server started, excluding pre-votes."),
+    Metric("leaderships_total", COUNTER, TIMES, "Times that this server became the leader."),
+    Metric("appended_entries_total", COUNTER, ENTRIES, "Entries that this server appended as the leader."),
+    Metric(
+        "appended_batches_total",
+        COUNTER,
+        TIMES,
+        "Batches of entries that this server wrote to its log as the leader.",
+    ),
+    Metric("received_entries_total", COUNTER, ENTRIES, "Entries that this server stored as a follower."),
     Metric(
         "apply_errors_total",
         COUNTER,
         TIMES,
-        "A command was answered with an exception of apply's or apply_batch's, on any server that applied it.",
+        "Commands for which this server's state machine raised or returned an exception.",
     ),
     Metric(
         "unread_apply_errors_total",
         COUNTER,
         TIMES,
-        "Of these: the caller let go of the future without a look.",
+        "State machine exceptions whose future the caller discarded without retrieving the exception.",
     ),
-    Metric("rejected_rpcs_total", COUNTER, TIMES, "A request was turned away: too many bytes waited."),
+    Metric(
+        "rejected_rpcs_total",
+        COUNTER,
+        TIMES,
+        "Incoming requests that were rejected because too many were already waiting.",
+    ),
     Metric(
         "foreign_logs_total",
         COUNTER,
         TIMES,
-        "A server turned out to have another cluster's log, or a damaged one; or this one has.",
+        "Times that a peer's log or this server's log was found to be corrupt or to belong to another "
+        "cluster.",
     ),
     Metric(
         "main_lateness_seconds",
         GAUGE,
         SECONDS,
-        "How late the main thread woke for its latest timer: time it waited for the interpreter.",
+        "How late the main thread woke up for its latest timer, typically because it waited for the GIL.",
     ),
-    Metric("main_lateness_max_seconds", GAUGE, SECONDS, "The largest lateness since the start."),
     Metric(
-        "log_write_latest_seconds", GAUGE, SECONDS, "How long the latest log write took, or has taken so far."
+        "main_lateness_max_seconds",
+        GAUGE,
+        SECONDS,
+        "The highest value of main_lateness_seconds since the server started.",
     ),
-    Metric("log_write_max_seconds", GAUGE, SECONDS, "The longest log write since the start."),
-    Metric("proposals_waiting", GAUGE, ENTRIES, "Commands accepted by apply() and not yet in the log."),
-    Metric("proposals_waiting_bytes", GAUGE, BYTES, "Their bytes."),
-    Metric("unapplied_entries", GAUGE, ENTRIES, "Committed, and not applied by the FSM yet."),
+    Metric(
+        "log_write_latest_seconds",
+        GAUGE,
+        SECONDS,
+        "The duration of the latest log write, or of the write in progress if that is longer.",
+    ),
+    Metric(
+        "log_write_max_seconds",
+        GAUGE,
+        SECONDS,
+        "The duration of the longest log write since the server started.",
+    ),
+    Metric(
+        "proposals_waiting",
+        GAUGE,
+        ENTRIES,
+        "Commands that apply() has accepted but that are not yet in the log.",
+    ),
+    Metric(
+        "proposals_waiting_bytes",
+        GAUGE,
+        BYTES,
+        "The total size of the commands that apply() has accepted but that are not yet in the log.",
+    ),
+    Metric(
+        "unapplied_entries", GAUGE, ENTRIES, "Committed entries that the state machine has not yet applied."
+    ),
     Metric(
         "queue_seconds",
         HISTOGRAM,
         SECONDS,
-        "How long about the oldest command of each batch waited before the leader took it.",
+        "The approximate time that the oldest command of each batch spent in the proposal queue.",
     ),
-    Metric("log_write_seconds", HISTOGRAM, SECONDS, "Each log write, on leaders and followers."),
+    Metric(
+        "log_write_seconds",
+        HISTOGRAM,
+        SECONDS,
+        "The duration of each log write, on the leader and on followers.",
+    ),
     Metric(
         "replication_seconds",
         HISTOGRAM,
         SECONDS,
-        "From sending entries to a peer to its answer that they are durable, each request.",
+        "The time from sending entries to a peer until the peer confirms that they are durable, per request.",
     ),
-    Metric("commit_seconds", HISTOGRAM, SECONDS, "From appending to committing, each entry of this leader."),
-    Metric("apply_seconds", HISTOGRAM, SECONDS, "The FSM's time for the entries that it gets at once."),
-    Metric("read_round_seconds", HISTOGRAM, SECONDS, "Each question for a read index; reads share them."),
-    Metric("capture_seconds", HISTOGRAM, SECONDS, "Each FSM.snapshot(): commands wait for it."),
-    Metric("snapshot_seconds", HISTOGRAM, SECONDS, "Writing each snapshot that this server took."),
-    Metric("restore_seconds", HISTOGRAM, SECONDS, "Each FSM.restore() while running: commands wait for it."),
+    Metric(
+        "commit_seconds",
+        HISTOGRAM,
+        SECONDS,
+        "The time from appending an entry on this leader until it is committed, per entry.",
+    ),
+    Metric(
+        "apply_seconds",
+        HISTOGRAM,
+        SECONDS,
+        "The time that the state machine takes to apply each batch of entries.",
+    ),
+    Metric(
+        "read_round_seconds",
+        HISTOGRAM,
+        SECONDS,
+        "The duration of each read index round. Concurrent reads share a round.",
+    ),
+    Metric(
+        "capture_seconds",
+        HISTOGRAM,
+        SECONDS,
+        "The duration of each FSM.snapshot() call, during which no commands are applied.",
+    ),
+    Metric("snapshot_seconds", HISTOGRAM, SECONDS, "The time to write each snapshot that this server takes."),
+    Metric(
+        "restore_seconds",
+        HISTOGRAM,
+        SECONDS,
+        "The duration of each FSM.restore() call after startup, during which no commands are applied.",
+    ),
 )
 
 STATUS_METRICS = (
-    Metric("is_leader", GAUGE, TIMES, "1 on the server that leads, 0 on the others."),
-    Metric("term", GAUGE, TIMES, "The latest term that this server knows."),
-    Metric("last_index", GAUGE, ENTRIES, "Where its log ends."),
-    Metric("applied_index", GAUGE, ENTRIES, "The latest entry that its state machine has applied."),
-    Metric("problems", GAUGE, TIMES, "How many things are wrong; Raft.status().problems has them in words."),
+    Metric("is_leader", GAUGE, TIMES, "1 if this server is the leader, otherwise 0."),
+    Metric("term", GAUGE, TIMES, "The latest term that this server has seen."),
+    Metric("last_index", GAUGE, ENTRIES, "The index of the last entry in this server's log."),
+    Metric(
+        "applied_index",
+        GAUGE,
+        ENTRIES,
+        "The index of the last entry that this server's state machine has applied.",
+    ),
+    Metric(
+        "problems", GAUGE, TIMES, "The number of current problems. Raft.status().problems describes them."
+    ),
     Metric(
         "peer_behind_entries",
         GAUGE,
         ENTRIES,
-        "Entries of the leader's log that a peer is not known to have; only the leader says it.",
+        "Entries in the leader's log that a peer is not known to have. Only the leader reports this metric.",
     ),
 )
-"""What ``collector`` has beside ``METRICS``: out of ``Raft.status()``."""
+"""The metrics that ``collector`` derives from ``Raft.status()``, in addition to ``METRICS``."""
 
 BOUNDS = tuple(digit * 10.0**power for power in range(-5, 2) for digit in (1, 2, 5))
-"""Of every histogram, in seconds: 10 µs to 50 s.  What is longer counts in ``_count`` only."""
+"""The upper bounds of the histogram buckets in seconds, from 10 µs to 50 s. Longer durations are in no
+bucket.
+"""
 
 _LE = tuple(f"_le_{bound:.5f}".rstrip("0").rstrip(".") for bound in BOUNDS)
-"""What stands behind a histogram's name for each bound: "_le_0.00001" to "_le_50"."""
+"""The name suffix of each bucket, from "_le_0.00001" to "_le_50"."""
 
 
 class Histogram:
-    """How many measurements fell between the bounds.  One thread writes."""
+    """A histogram of durations with the buckets in ``BOUNDS``. Only one thread may write to it."""
 
     __slots__ = ("counts", "sum")
 
@@ -134,12 +211,14 @@ class Histogram:
         self.sum = 0.0
 
     def add(self, seconds: float, count: int = 1) -> None:
-        """Note ``count`` measurements of ``seconds`` each."""
+        """Record ``count`` measurements of ``seconds`` each."""
         self.counts[bisect_left(BOUNDS, seconds)] += count
         self.sum += seconds * count
 
     def numbers(self, name: str) -> Iterator[tuple[str, int | float]]:
-        """What ``Raft.metrics()`` has of it."""
+        """Yield the count, the sum and the cumulative buckets as (key, value) pairs, as in
+        ``Raft.metrics()``.
+        """
         *upto, total = accumulate(self.counts)
         yield f"{name}_count", total
         yield f"{name}_sum", self.sum
@@ -148,13 +227,19 @@ class Histogram:
 
 
 def quantile(numbers: Mapping[str, int | float], name: str, share: float) -> float | None:
-    """About how many seconds the share ``share`` (0.99: all but one in a hundred) took at most.
+    """Estimate a quantile of a histogram by interpolating linearly within its bucket.
 
-    Exact to the bounds of the histogram ``name``, interpolated in between; None if it counted
-    nothing.  Give the differences of two ``Raft.metrics()`` to look at the time between them.
+    Args:
+        numbers: The result of ``Raft.metrics()``. To cover only an interval, pass the difference between two
+            results.
+        name: The name of the histogram, such as "commit_seconds".
+        share: The quantile between 0 and 1, such as 0.99 for the p99.
+
+    Returns:
+        The estimate in seconds, or None if the histogram is empty.
 
     Raises:
-        KeyError: ``numbers`` has no such histogram.
+        KeyError: If ``numbers`` has no such histogram.
     """
     wanted = share * numbers[f"{name}_count"]
     if not wanted:
@@ -173,11 +258,13 @@ _NO_NUMBERS = (*_HISTOGRAMS, "on_entries", "log_write_began_at")
 
 
 class Metrics:
-    """The numbers of one server; the table's gauges about queues are read when asked for.
+    """The live metric values of one server.
+
+    The queue gauges are not stored here; ``Raft.metrics()`` computes them on demand.
 
     Attributes:
-        on_entries: whom to tell of entries, if anybody: see ``Raft.follow_entries``.
-        log_write_began_at: when a follower began the log write that is under way; None if there is none.
+        on_entries: The callback that was set with ``Raft.follow_entries``, or None.
+        log_write_began_at: The start time of a follower's log write in progress, or None.
     """
 
     __slots__ = (
@@ -216,34 +303,36 @@ class Metrics:
         self.appended_batches_total = 0
         self.received_entries_total = 0
         self.rejected_rpcs_total = 0
-        self.apply_errors_total = 0  # the FSM thread's
-        self.unread_apply_errors_total = 0  # counted in raised.py; Raft.metrics() fills it in
+        self.apply_errors_total = 0  # written by the FSM thread
+        self.unread_apply_errors_total = 0  # counted in core/apply/errors.py; Raft.metrics() fills it in
         self.foreign_logs_total = 0
         self.main_lateness_seconds = 0.0
         self.main_lateness_max_seconds = 0.0
         self.log_write_latest_seconds = 0.0
         self.log_write_max_seconds = 0.0
-        # The main thread's:
+        # Written by the main thread.
         self.queue_seconds = Histogram()
         self.log_write_seconds = Histogram()
         self.replication_seconds = Histogram()
         self.commit_seconds = Histogram()
-        # The FSM thread's:
+        # Written by the FSM thread.
         self.apply_seconds = Histogram()
         self.capture_seconds = Histogram()
         self.restore_seconds = Histogram()
-        # The read thread's and the snap thread's:
+        # Written by the read thread and the snapshot thread, respectively.
         self.read_round_seconds = Histogram()
         self.snapshot_seconds = Histogram()
 
     def main_woke_late(self, seconds: float) -> None:
-        """Main thread only."""
+        """Record how late the main thread woke up for a timer. Only the main thread calls this."""
         self.main_lateness_seconds = seconds
         if seconds > self.main_lateness_max_seconds:
             self.main_lateness_max_seconds = seconds
 
     def log_written(self, seconds: float, first: int = 0, last: int = 0) -> None:
-        """Entries ``first`` to ``last`` are durable here.  Main thread only."""
+        """Record that the entries ``first`` to ``last`` were written durably. Only the main thread calls
+        this.
+        """
         if self.on_entries is not None:
             self.on_entries("write", first, last, seconds)
         self.log_write_seconds.add(seconds)
@@ -253,13 +342,13 @@ class Metrics:
             self.log_write_max_seconds = seconds
 
     def applied(self, seconds: float, first: int, last: int) -> None:
-        """The state machine has these entries.  FSM thread only."""
+        """Record that the entries ``first`` to ``last`` were applied. Only the FSM thread calls this."""
         if self.on_entries is not None:
             self.on_entries("apply", first, last, seconds)
         self.apply_seconds.add(seconds)
 
     def as_dict(self) -> dict[str, int | float]:
-        """All of them, in a dict of its own."""
+        """Return all values in a new dictionary."""
         numbers: dict[str, int | float] = {
             name: getattr(self, name) for name in self.__slots__ if name not in _NO_NUMBERS
         }
@@ -269,13 +358,13 @@ class Metrics:
         return numbers
 
 
-# For Prometheus
+# Prometheus export
 
 PREFIX = "pyraft_"
 
 
 class Measured(Protocol):
-    """A ``Raft``."""
+    """The part of the ``Raft`` interface that ``collector`` uses."""
 
     def status(self) -> Any:
         """Return the server's status, as ``Raft.status`` does."""
@@ -285,25 +374,27 @@ class Measured(Protocol):
 
 
 def collector(raft: Measured, *more: Measured) -> Collector:
-    """All numbers of one server, or of several in one process, for a registry of prometheus_client's.
+    """Return a ``prometheus_client`` collector for one or more servers in this process.
 
-    Each name of ``METRICS`` and ``STATUS_METRICS`` gets the prefix ``pyraft_`` and the label ``server``.
-    Give a registry one collector: two would have the same names.  It needs the package prometheus-client,
-    which comes with the extra ``server``.
+    The collector exports every metric in ``METRICS`` and ``STATUS_METRICS`` with the prefix ``pyraft_`` and
+    the label ``server``. Pass all servers to a single collector, because two collectors in one registry would
+    have conflicting metric names.
+
+    This function requires the prometheus-client package, which the ``server`` extra installs.
     """
     return cast("Collector", _Collector((raft, *more)))
 
 
 class _Collector:
-    """Reads the numbers when somebody asks for them."""
+    """A collector that reads the servers' metrics on each scrape."""
 
     def __init__(self, rafts: tuple[Measured, ...]) -> None:
-        import prometheus_client  # noqa: F401  (now, and not at the first look at the numbers)
+        import prometheus_client  # noqa: F401  (fail now rather than at the first scrape)
 
         self._rafts = rafts
 
     def describe(self) -> list[Any]:
-        """The names; servers that have not started have no numbers yet."""
+        """Return the metric families without samples, because the servers may not have started yet."""
         return list(_families({}, {}))
 
     def collect(self) -> list[Any]:
@@ -313,7 +404,7 @@ class _Collector:
 
 
 def _numbers_of(raft: Measured) -> dict[str, dict[str, int]]:
-    """``STATUS_METRICS`` by name, each by peer; "" where there is none."""
+    """Return the values of ``STATUS_METRICS`` by name and then by peer ID, which is "" if there is no peer."""
     status = raft.status()
     peers = {id: max(status.last_index - peer.match, 0) for id, peer in status.peers.items()}
     return {
@@ -329,7 +420,7 @@ def _numbers_of(raft: Measured) -> dict[str, dict[str, int]]:
 def _families(
     numbers: Mapping[str, Mapping[str, int | float]], states: Mapping[str, Mapping[str, Mapping[str, int]]]
 ) -> Iterator[Any]:
-    """What prometheus_client wants, for the numbers of each server by its id."""
+    """Yield a Prometheus metric family for each metric. Both arguments are keyed by server ID."""
     for metric in METRICS:
         found = family(metric, ["server"])
         for id, all in numbers.items():
@@ -348,7 +439,7 @@ def _families(
 
 
 def family(metric: Metric, labels: list[str]) -> Any:
-    """An empty family of prometheus_client's for ``metric``."""
+    """Return an empty ``prometheus_client`` metric family for ``metric``."""
     from prometheus_client import core
 
     kinds = {
@@ -360,7 +451,9 @@ def family(metric: Metric, labels: list[str]) -> Any:
 
 
 def _buckets(numbers: Mapping[str, int | float], name: str) -> tuple[list[tuple[str, float]], float]:
-    """The histogram ``name`` as prometheus_client takes it: counts up to each bound, and the sum."""
+    """Return the cumulative buckets and the sum of the histogram ``name`` in the ``prometheus_client``
+    format.
+    """
     buckets = [
         (f"{bound:g}", float(numbers[name + suffix])) for bound, suffix in zip(BOUNDS, _LE, strict=True)
     ]
@@ -368,5 +461,5 @@ def _buckets(numbers: Mapping[str, int | float], name: str) -> tuple[list[tuple[
 
 
 def buckets_of(histogram: Histogram) -> tuple[list[tuple[str, float]], float]:
-    """The same of one that is not a server's."""
+    """Return the cumulative buckets and the sum of ``histogram`` in the ``prometheus_client`` format."""
     return _buckets(dict(histogram.numbers("")), "")

@@ -1,7 +1,7 @@
-"""What people and programs can watch: observations, and who leads.
+"""Observers of server events, and subscriptions to leadership changes.
 
-Neither ever holds up a pyraft thread: an observer that is too slow loses observations and
-counts them, and a subscription to leadership keeps only the latest change.
+A slow consumer never blocks a pyraft thread. A full observer drops new observations and counts them, and a
+leadership subscription keeps only the latest change.
 """
 
 from __future__ import annotations
@@ -17,13 +17,16 @@ from .runtime.threads import Runtime, checked_timeout
 from .runtime.waiters import Waiters
 
 Observation = Any
-"""A RaftState (the role changed), one of the classes below, or a RequestVoteRequest or
-RequestPreVoteRequest as it came in."""
+"""An event that an observer receives.
+
+It is a ``RaftState`` if the role changed, an instance of one of the classes below, or an incoming
+``RequestVoteRequest`` or ``RequestPreVoteRequest``.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderObservation:
-    """Another leader is known, or none (both None)."""
+    """The known leader has changed. Both fields are None if no leader is known."""
 
     leader_id: str | None
     leader_address: str | None
@@ -31,7 +34,7 @@ class LeaderObservation:
 
 @dataclass(frozen=True, slots=True)
 class PeerObservation:
-    """This leader begins to replicate to ``peer``, or ends it (``removed``)."""
+    """The leader has started replicating to ``peer``, or has stopped if ``removed`` is true."""
 
     peer: Server
     removed: bool = False
@@ -39,7 +42,7 @@ class PeerObservation:
 
 @dataclass(frozen=True, slots=True)
 class FailedHeartbeatObservation:
-    """A heartbeat of this leader got no answer.  ``last_contact``: seconds since the last that did."""
+    """A peer did not respond to a heartbeat. ``last_contact`` is the seconds since the last successful one."""
 
     peer_id: str
     last_contact: float
@@ -47,67 +50,69 @@ class FailedHeartbeatObservation:
 
 @dataclass(frozen=True, slots=True)
 class ResumedHeartbeatObservation:
-    """A peer answers heartbeats again."""
+    """A peer is responding to heartbeats again."""
 
     peer_id: str
 
 
 class Observer:
-    """Collects observations for whoever asks: ``get`` them, or iterate.
+    """A bounded queue of events from one or more servers.
+
+    Register it with ``Raft.register_observer``, then call ``get`` or iterate over it.
 
     Attributes:
-        observed_total: how many it has taken.
-        dropped_total: how many came while it was full.
+        observed_total: The number of observations that were queued.
+        dropped_total: The number of observations that were dropped because the queue was full.
     """
 
     def __init__(self, filter: Callable[[Observation], bool] | None = None, capacity: int = 1000) -> None:
-        """Prepare; ``Raft.register_observer`` lets it see anything.
+        """Create an observer that is not yet registered with any server.
 
         Args:
-            filter: says which observations to take; called on the notify thread, so it must
-                be quick.  None = all.
-            capacity: how many may wait to be asked for; then further ones are dropped.
+            filter: A function that returns whether to keep an observation. It runs on the server's notify
+                thread and must return quickly. By default, all observations are kept.
+            capacity: The maximum number of queued observations. Further observations are dropped.
         """
         if type(capacity) is not int or capacity < 1:
-            raise ConfigError(f"capacity={capacity!r} is not a number of observations: use at least 1")
+            raise ConfigError(f"capacity must be an integer of at least 1, got {capacity!r}")
         self.observed_total = 0
         self.dropped_total = 0
         self._filter = filter
         self._capacity = capacity
         self._waiting: deque[Observation] = deque()
         self._waiters: Waiters | None = None
-        self._servers: set[object] = set()  # that it is registered with
+        self._servers: set[object] = set()  # the servers with which this observer is registered
 
     def get(self, timeout: float | None = None) -> Observation:
-        """The oldest observation that nobody has got yet; blocks until there is one.
+        """Remove and return the oldest observation, blocking until one is available.
 
         Raises:
-            TimeoutError: none came within ``timeout`` seconds.
-            WouldDeadlockError: called on a pyraft thread or where an asyncio loop runs.
-            RaftError: it is not registered, or not any more, and nothing is left.
+            TimeoutError: If no observation arrived within ``timeout`` seconds.
+            WouldDeadlockError: If the call would block a pyraft thread or an asyncio event loop.
+            RaftError: If the queue is empty and the observer is not registered with any server.
         """
         waiters = self._waiters
         if waiters is None:
-            raise RaftError("this observer sees nothing yet: pass it to Raft.register_observer() first")
+            raise RaftError("this observer is not registered: pass it to Raft.register_observer() first")
         timeout = checked_timeout(timeout)
         taken: list[Observation] = []
 
         def has_taken_or_is_over() -> bool:
-            is_over = not self._servers  # first: what came before the end is still handed out
+            is_over = not self._servers  # read first, so that observations queued before the end are returned
             try:
                 taken.append(self._waiting.popleft())
-            except IndexError:  # nothing came, or another thread was faster
+            except IndexError:  # the queue is empty, possibly because another thread took the item
                 return is_over
             return True
 
         if not waiters.wait_until(has_taken_or_is_over, timeout):
-            raise TimeoutError(f"nothing was observed within {timeout:g} s")
+            raise TimeoutError(f"no observation arrived within {timeout:g} s")
         if not taken:
-            raise RaftError("this observer is not registered any more")
+            raise RaftError("this observer is no longer registered")
         return taken[0]
 
     def __iter__(self) -> Iterator[Observation]:
-        """Observations as they come, until no server is left that it is registered with."""
+        """Yield observations as they arrive, until the observer is no longer registered with any server."""
         while True:
             try:
                 yield self.get()
@@ -116,16 +121,18 @@ class Observer:
             except RaftError:
                 return
 
-    # -- for the server ------------------------------------------------------------------------
+    # Methods that the server calls
 
     def begin(self, server: object, runtime: Runtime) -> None:
-        """It is registered with ``server`` from now on."""
+        """Record that the observer is registered with ``server``. Applications do not call this method."""
         self._servers.add(server)
         if self._waiters is None:
             self._waiters = Waiters(runtime)
 
     def offer(self, observation: Observation) -> None:
-        """Take ``observation`` if it is wanted and there is room.  Notify thread only."""
+        """Queue ``observation`` if it passes the filter and the queue is not full. Only the notify thread
+        calls this.
+        """
         if self._filter is not None and not self._filter(observation):
             return
         if len(self._waiting) >= self._capacity:
@@ -137,37 +144,39 @@ class Observer:
             self._waiters.notify()
 
     def end(self, server: object) -> None:
-        """Nothing more comes from ``server``; if it was the last one, whoever waits goes on."""
+        """Record that the observer is no longer registered with ``server``, and wake any blocked ``get``
+        calls.
+        """
         self._servers.discard(server)
         if self._waiters is not None:
             self._waiters.notify()
 
 
 class Leaderships:
-    """How often this server began or stopped to lead, and which came last.  Main thread writes."""
+    """A count of the times that this server gained or lost leadership. Only the main thread updates it."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.news = Waiters(runtime)
-        self.count = 0  # odd: it leads
+        self.count = 0  # odd while this server is the leader
         self.over = False
 
     def note(self, leads: bool) -> None:
-        """This server leads from now on, or does not."""
+        """Record whether this server is the leader, and wake the subscribers if that has changed."""
         if leads != bool(self.count % 2):
             self.count += 1
             self.news.notify()
 
     def end(self) -> None:
-        """There is nothing more to note."""
+        """Record that the server has stopped, and wake the subscribers."""
         self.over = True
         self.news.notify()
 
 
 class LeadershipChanges:
-    """A subscription: True when this server has become leader, False when it is no longer.
+    """A subscription that yields True when this server becomes the leader and False when it steps down.
 
-    Only the latest change is kept: two in a row that say True mean that it lost its
-    leadership and has it again.  Iterating ends when the server stops.
+    Only the latest change is kept, so two consecutive True values mean that the server lost leadership and
+    regained it in between. Iteration ends when the server stops.
     """
 
     def __init__(self, leaderships: Leaderships) -> None:
@@ -175,12 +184,13 @@ class LeadershipChanges:
         self._seen = leaderships.count
 
     def get(self, timeout: float | None = None) -> bool:
-        """Whether this server leads, once that is news; blocks until then.
+        """Block until leadership has changed since the previous call, and return whether this server is the
+        leader.
 
         Raises:
-            TimeoutError: nothing changed within ``timeout`` seconds.
-            WouldDeadlockError: called on a pyraft thread or where an asyncio loop runs.
-            RaftError: the server has stopped.
+            TimeoutError: If nothing changed within ``timeout`` seconds.
+            WouldDeadlockError: If the call would block a pyraft thread or an asyncio event loop.
+            RaftError: If the server has stopped.
         """
         timeout = checked_timeout(timeout)
         leaderships, news = self._leaderships, list[int]()
@@ -196,7 +206,7 @@ class LeadershipChanges:
         if not leaderships.news.wait_until(has_news_or_is_over, timeout):
             raise TimeoutError(f"leadership did not change within {timeout:g} s")
         if not news:
-            raise RaftError("the server has stopped: its leadership does not change any more")
+            raise RaftError("the server has stopped, so there will be no more leadership changes")
         return bool(news[0] % 2)
 
     def __iter__(self) -> LeadershipChanges:

@@ -1,11 +1,8 @@
-"""The handle: what users hold of one server of a cluster.
+"""The ``Raft`` class, which is the application's handle to one server of a cluster.
 
-Every method runs on the caller's thread: it builds a request, leaves it for the main
-thread, and returns a future.  All timeouts are seconds; None = no limit, and what is no
-number is a ConfigError at once.
-
-The file is long because every call that users have is described here, where they look for it; the work itself
-is done elsewhere.
+Every method runs on the caller's thread. Most methods build a request, queue it for the server's main thread
+and return a future. The work itself is done in ``pyraft.core``; this module holds the public API and its
+documentation.
 """
 
 from __future__ import annotations
@@ -66,11 +63,22 @@ if TYPE_CHECKING:
 
 
 _T = TypeVar("_T")
-_LEADER = RaftState.LEADER  # looked at for every command, as log.COMMAND is
+_LEADER = RaftState.LEADER  # read for every command, so the enum lookup is cached, as in log.COMMAND
 
 
 class Raft:
-    """One server of a cluster.  Its methods may be called from any thread."""
+    """One server of a Raft cluster.
+
+    Create a server with ``Raft.open``, or pass your own stores and transport to the constructor. Start it
+    with ``start()``, a ``with`` block or an ``async with`` block. All methods are thread-safe.
+
+    Most methods return a ``RaftFuture`` and report failures through it; only incorrect use, such as an
+    invalid argument, raises immediately. Methods that need a running server raise NotStartedError before
+    ``start()``, and their futures fail with RaftShutdownError after shutdown.
+
+    Timeouts are in seconds. None means no limit unless stated otherwise, and a timeout that is not a number
+    raises ConfigError.
+    """
 
     def __init__(
         self,
@@ -83,13 +91,23 @@ class Raft:
         *,
         runtime: Runtime | None = None,
     ) -> None:
-        """Check the arguments and restore the server's state.  ``start()`` starts its threads.
+        """Validate the arguments and restore the server's state from the stores.
 
-        The transport is closed when the server stops; the stores are the caller's to close.
+        No thread runs until ``start()`` is called.
+
+        Args:
+            config: The server's settings. ``local_id`` is required.
+            fsm: The state machine. Pass a new instance for each server and each start.
+            log_store: The store for log entries. The caller closes it after shutdown.
+            stable_store: The store for the current term and vote. It may be the same object as ``log_store``.
+                The caller closes it after shutdown.
+            snapshot_store: The store for snapshots.
+            transport: The connection to the other servers. It is closed when the server stops.
+            runtime: The source of time, threads and randomness. Defaults to a ``ThreadRuntime``.
 
         Raises:
-            ConfigError: an argument is invalid.
-            StorageError: the stores cannot be read, or hold what cannot be.
+            ConfigError: If an argument is invalid.
+            StorageError: If the stores cannot be read or their contents are inconsistent.
         """
         _check_parts(config, fsm, log_store, stable_store, snapshot_store, transport)
         if shown(config.local_id) != config.local_id and not has_existing_state(
@@ -113,7 +131,8 @@ class Raft:
         _check_parts(config, fsm, log_store, stable_store, snapshot_store, transport)
         if runtime is None:
             refuse_patched_threads()
-            refuse_free_threads()  # now: importing stores and transports may have switched the lock on
+            # Check this late, because importing a store or a transport may have enabled the GIL.
+            refuse_free_threads()
         self._config = config
         self._fsm = fsm
         self._runtime = ThreadRuntime() if runtime is None else runtime
@@ -152,41 +171,44 @@ class Raft:
         retain: int | None = None,
         joining: bool = False,
     ) -> Raft:
-        """A server that keeps everything below the directory ``path``.  ``with`` or ``start()`` starts it.
+        """Open a server that keeps all of its state in the directory ``path``.
 
-        LMDB holds the log and the ballot, files hold the snapshots, gRPC listens on ``address``.
-        What this opens, shutdown closes.
+        By default, the server stores its log, term and vote in LMDB, keeps snapshots in files and listens for
+        gRPC on ``address``. Start it with ``start()`` or a ``with`` block. Shutdown closes everything that
+        this method opened.
 
         Args:
-            path: created if it does not exist; it belongs to the server ``id`` for ever.
-            id: the server's name for life.
-            fsm: your state machine; a new object for each server and each start.
-            address: "host:port" to listen on; left out if ``transport`` is given.
-            bootstrap: the first members, id -> address, this server among them.  Pass it at
-                every start.  It is used only when the directory has no state: the server then
-                first asks the others what they hold, because the directory may have been
-                wiped, and a server that forgot its votes must not vote.  Without it, a server
-                with an empty directory waits to be added to a cluster, and believes that it
-                never was part of one.
-            config: settings; its ``local_id`` may be left out.
-            advertise: the address that others use, if it is not ``address``.
-            transport: one of your own, or a TcpTransport, instead of gRPC.  It is closed when the
+            path: The data directory. It is created if necessary and belongs permanently to the server ``id``.
+            id: The server's permanent ID, unique within the cluster.
+            fsm: The state machine. Pass a new instance for each server and each start.
+            address: The "host:port" to listen on. Omit it if you pass ``transport``.
+            bootstrap: The initial members, including this server, as a mapping from ID to address or as a
+                ``Configuration``. Pass it at every start; it is used only if the directory has no state. In
+                that case the server first queries the other members, because the directory may have been
+                wiped and a server that has forgotten its votes must not vote. Without ``bootstrap``, a server
+                with an empty directory assumes that it has never been a member and waits to be added to a
+                cluster.
+            config: The server's settings. ``local_id`` may be omitted.
+            advertise: The address at which other servers reach this one, if it differs from ``address``.
+            transport: A transport to use instead of gRPC, such as a ``TcpTransport``. It is closed when the
                 server stops.
-            tls: certificates for gRPC.
-            snapshot_store: one of your own instead of files below ``path``; it stays yours.  It
-                must keep what it is given for as long as the directory exists: the entries that a
-                snapshot covers leave the log, and a start without it is refused.
-            retain: how many snapshots to keep below ``path``; None = 2.
-            joining: the server is waiting to be added to a cluster in which it may have been a voter
-                before it lost its disk.  While its log is empty, it rejects every candidate except the
-                only other voter of a two-voter cluster.
+            tls: The certificates for the gRPC transport.
+            snapshot_store: A snapshot store to use instead of files under ``path``. The caller keeps
+                ownership of it. It must keep its snapshots for as long as the directory exists: the entries
+                that a snapshot covers are removed from the log, and the server cannot start without that
+                snapshot.
+            retain: The number of snapshots to keep under ``path``. Defaults to 2.
+            joining: Whether the server is waiting to be added to a cluster in which it may have been a voter
+                before it lost its disk. While its log is empty, such a server rejects every candidate except
+                the other voter of a two-voter cluster.
 
         Raises:
-            ConfigError: an argument is invalid, or the directory belongs to another server id.
-            StorageError: the directory is in use, damaged or cannot be written.
-            TransportError: the address cannot be listened on.
+            ConfigError: If an argument is invalid or the directory belongs to another server ID.
+            StorageError: If the directory is in use, corrupt or not writable.
+            TransportError: If the server cannot listen on the address.
         """
-        refuse_patched_threads()  # before anything waits for one
+        # Check this first, because opening the stores and the transport may already wait for a thread.
+        refuse_patched_threads()
         from ._open import open_parts
 
         parts = open_parts(
@@ -214,15 +236,16 @@ class Raft:
         raft._node.is_joining = joining
         return raft
 
-    # -- life --------------------------------------------------------------------------------
+    # Lifecycle
 
     def start(self) -> None:
-        """Start the threads.  Returns at once; ``wait_for_leader`` tells when there is one.
+        """Start the server's threads and return without waiting for an election.
 
-        If it raises, whatever the reason, the server is shut down, and its transport closed.
+        Use ``wait_for_leader`` to wait until a leader is known. Calling this method on a running server does
+        nothing. If it raises for any reason, the server is shut down and its transport is closed.
 
         Raises:
-            RaftShutdownError: it was shut down before.
+            RaftShutdownError: If the server has already been shut down.
         """
         self._fork_guard.check(f"server {self._config.local_id}")
         with self._lock:
@@ -244,19 +267,20 @@ class Raft:
         traceback: TracebackType | None,
     ) -> None:
         if self._fork_guard.is_child:
-            return  # the server goes on in the parent, and this process ends as it wanted to
+            return  # the server keeps running in the parent; let the child exit normally
         stopped = self.shutdown()
         try:
             stopped.result()
         except WouldDeadlockError:
-            if error is None:  # else that is what the caller has to see; the server goes down by itself
+            # Do not mask an exception from the with block. The shutdown completes in the background.
+            if error is None:
                 raise WouldDeadlockError(
-                    "the server is going down, and this thread, where an asyncio loop runs, cannot wait for it: "
-                    "in a coroutine use `async with` instead of `with`"
+                    "the server is shutting down, but this thread runs an asyncio event loop and cannot "
+                    "wait for it. In a coroutine, use `async with` instead of `with`"
                 ) from None
 
     async def __aenter__(self) -> Raft:
-        """As ``with``, in a coroutine: the loop goes on while the server shuts down."""
+        """Start the server. Leaving the block shuts it down without blocking the event loop."""
         self.start()
         return self
 
@@ -268,10 +292,10 @@ class Raft:
     ) -> None:
         if self._fork_guard.is_child:
             return
-        import asyncio  # where it is used there is one already
+        import asyncio  # already loaded if this coroutine is running
 
-        # A forked child that ends its copy of the loop takes the parent's alarm for threads away, and only
-        # timers wake it then.
+        # Keep a timer running. A forked child that closes its copy of the event loop also unregisters the
+        # parent's wakeup descriptor, after which only timers can wake the parent's loop.
         ticking = asyncio.ensure_future(_tick(asyncio.sleep))
         try:
             await self.shutdown()
@@ -279,26 +303,28 @@ class Raft:
             ticking.cancel()
 
     def shutdown(self, timeout: float | None = None) -> RaftFuture[None]:
-        """Stop the server; the future resolves once no thread of it is left.
+        """Stop the server and return a future that resolves once all of its threads have exited.
 
-        Every other pending future resolves first.  May be called often, and before ``start``.  Do not wait
-        for the future in a signal handler: the thread that it interrupted may hold what the server needs.
+        All other pending futures are completed first. This method may be called more than once, and before
+        ``start``. Do not wait for the future in a signal handler, because the interrupted thread may hold a
+        lock that the server needs.
 
         Args:
-            timeout: seconds to wait for user code (an FSM, a callback) that does not return;
-                None = ``Config.shutdown_grace``.  After that the future fails with
-                ShutdownTimeoutError, which names the thread and where it is.
+            timeout: Seconds to wait for application code, such as the state machine or a callback, to return.
+                Defaults to ``Config.shutdown_grace``.
 
         Raises:
-            WouldDeadlockError: called on one of the threads that it would wait for.
+            WouldDeadlockError: If called on one of the server's own threads.
+            ShutdownTimeoutError: Through the future, if a thread is still running after ``timeout``. The
+                message names the thread and shows its stack.
         """
         self._fork_guard.check(f"server {self._config.local_id}")
         grace = checked_timeout(timeout)
         if self._runtime.on_own_thread():
-            reason = self._runtime.must_not_wait() or "it answers questions of other members"
+            reason = self._runtime.must_not_wait() or "this thread is handling a request from another member"
             raise WouldDeadlockError(
-                f"shutdown() here would wait for the very thread that calls it, because {reason}: call it from "
-                f"another thread"
+                f"shutdown() would wait for the thread that called it, because {reason}. Call it from "
+                "another thread"
             )
         with self._lock:
             never_started = not self._started
@@ -310,7 +336,9 @@ class Raft:
         return self._node.stopped_future
 
     def wait_stopped(self, timeout: float | None = None) -> bool:
-        """Block until the server is down, at most ``timeout`` seconds; return whether it is."""
+        """Block until the server has stopped or ``timeout`` seconds have passed, and return whether it
+        stopped.
+        """
         self._fork_guard.check(f"server {self._config.local_id}")
         if self._node.stopped_future.done():
             return True
@@ -318,47 +346,59 @@ class Raft:
 
     @property
     def failure(self) -> NodeFailedError | None:
-        """Why the server stopped by itself, or None."""
+        """The error that made the server stop on its own, or None if it has not failed."""
         return self._node.failure
 
-    # -- commands ------------------------------------------------------------------------------
+    # Commands
 
     def apply(self, cmd: bytes, timeout: float | None = None) -> ApplyFuture:
-        """Replicate ``cmd`` and apply it to every FSM; the future has what ours returned.
+        """Replicate a command and apply it to the state machine of every server.
 
-        Never blocks on consensus.  The future's error says what to do next: a
-        NotAppliedError may be retried, an OutcomeUnknownError only if the FSM can recognise
-        duplicates.  Not for signal handlers: one that interrupts another apply() would wait for ever
-        for a lock that its own thread holds.  Let it set an event that a thread waits for.
+        Call this method on the leader. It does not wait for consensus. If the future fails, the type of the
+        error shows whether a retry is safe: always after a NotAppliedError, but after an OutcomeUnknownError
+        only if the state machine detects duplicates. See sections 5.3 and 8 of the Raft paper.
+
+        Do not call this method from a signal handler. A handler that interrupts another ``apply()`` would
+        deadlock on a lock that its own thread holds. Have the handler set an event that a thread waits for.
 
         Args:
-            cmd: the command, opaque to pyraft; may be empty.
-            timeout: how long to wait for room among the waiting commands (then
-                EnqueueTimeoutError in the future).  It does not bound the command itself:
-                ``result(timeout)`` does.  On a pyraft thread, or where an asyncio loop runs,
-                it never waits.
+            cmd: The command. pyraft does not interpret it, and it may be empty.
+            timeout: Seconds to wait for space if the proposal queue is full. It does not limit the time to
+                commit; use ``result(timeout)`` for that. The call never waits on a pyraft thread or on a
+                thread that runs an asyncio event loop.
+
+        Returns:
+            A future that resolves to the return value of ``FSM.apply`` on this server, or fails with the
+            exception that it raised.
 
         Raises:
-            TypeError: ``cmd`` is not bytes.
-            CommandTooLargeError: longer than ``Config.max_command_bytes``.
-            NotStartedError: before ``start()``.
-
-        Source: Raft paper §5.3, §8.
+            TypeError: If ``cmd`` is not bytes.
+            CommandTooLargeError: If ``cmd`` is larger than ``Config.max_command_bytes``.
+            NotStartedError: If the server has not been started.
+            NotLeaderError: Through the future, if this server is not the leader.
+            EnqueueTimeoutError: Through the future, if the proposal queue stayed full.
+            LeadershipTransferInProgressError: Through the future, during a leadership transfer.
+            LeadershipLostError: Through the future, if this server lost leadership after appending the
+                command. The command may still be applied.
         """
         future = ApplyFuture(self._runtime)
         self._propose(COMMAND, cmd, b"", timeout, future)
         return future
 
     def apply_log(self, log: Log, timeout: float | None = None) -> ApplyFuture:
-        """As ``apply``, with the ``data`` and ``extensions`` of ``log``; the rest of it is ignored."""
+        """Replicate a command like ``apply``, using the ``data`` and ``extensions`` of ``log``.
+
+        The other fields of ``log`` are ignored.
+        """
         future = ApplyFuture(self._runtime)
         self._propose(COMMAND, log.data, log.extensions, timeout, future)
         return future
 
     def barrier(self, timeout: float | None = None) -> IndexFuture[int]:
-        """A future that resolves once every earlier command is applied to our FSM.
+        """Return a future that resolves once all earlier commands are applied to the local state machine.
 
-        Its result is the barrier's log index.  ``timeout`` as for ``apply``.
+        Call this method on the leader. It appends a barrier entry to the log, and the future's result is the
+        index of that entry. The ``timeout`` argument and the future's errors are the same as for ``apply``.
         """
         future: IndexFuture[Any] = BarrierFuture(self._runtime)
         self._propose(LogType.BARRIER, b"", b"", timeout, future)
@@ -367,23 +407,23 @@ class Raft:
     def _propose(
         self, type: LogType, data: bytes, extensions: bytes, timeout: float | None, future: IndexFuture[Any]
     ) -> None:
-        """Hand a command to the leader loop; whatever speaks against it becomes the future's error."""
+        """Queue a proposal for the leader loop, or fail ``future`` if the server cannot accept it."""
         if data.__class__ is not bytes or extensions.__class__ is not bytes:
             data, extensions = _as_bytes(data), _as_bytes(extensions)
         if len(data) + len(extensions) > self._config.max_command_bytes:
             raise CommandTooLargeError(
-                f"the command has {len(data) + len(extensions)} bytes and max_command_bytes is "
-                f"{self._config.max_command_bytes}: no message could carry it to the other servers. Split it, or store "
-                f"the bulk elsewhere and replicate a reference"
+                f"the command is {len(data) + len(extensions)} bytes, which exceeds max_command_bytes "
+                f"({self._config.max_command_bytes}). Split it, or store the data elsewhere and replicate a "
+                "reference"
             )
         if self._fork_guard.is_child or not self._started:
             self._check_usable()
-        if timeout is not None:  # else every command would pay for the call, as above
+        if timeout is not None:  # like the check above, this saves a function call per command
             timeout = checked_timeout(timeout)
         state = self._state
         if state.role is not _LEADER:
-            # No need to trouble the main thread: refusing is right at whatever moment the
-            # role was read.
+            # Reject without involving the main thread. The role may change at any time, but a rejection is
+            # correct for the moment at which it was read.
             future.try_set_exception(self._refusal())
             return
         try:
@@ -398,12 +438,16 @@ class Raft:
         return NotLeaderError(self._config.local_id, leader_id, address)
 
     def bootstrap_cluster(self, configuration: Configuration) -> RaftFuture[None]:
-        """Begin a new cluster on this running server, which must have no state.
+        """Bootstrap a new cluster on this running server, which must have no state.
 
-        Do it on one server only, or with the same configuration on each.  Unlike
-        ``open(bootstrap=...)`` it asks nobody, so never use it on a server whose disk may
-        have been wiped.  The future fails with CantBootstrapError, NotVoterError or
-        ConfigError.
+        Call this method on one server only, or with the same configuration on every server. Unlike
+        ``open(bootstrap=...)``, it does not query the other members first, so never use it on a server whose
+        disk may have been wiped.
+
+        Raises:
+            CantBootstrapError: Through the future, if the server already has state.
+            NotVoterError: Through the future, if this server is not a voter in ``configuration``.
+            ConfigError: Through the future, if ``configuration`` is invalid.
         """
         self._check_usable()
         future: RaftFuture[None] = RaftFuture(self._runtime)
@@ -413,63 +457,83 @@ class Raft:
             self._node.ask(BootstrapRequested(configuration, future))
         return future
 
-    # -- members and leadership ------------------------------------------------------------------
+    # Membership and leadership
 
     def add_voter(
         self, id: str, address: str, prev_index: int = 0, timeout: float | None = None
     ) -> IndexFuture[None]:
-        """Let the server ``id`` at ``address`` vote; it may be new, or a member without a vote.
+        """Add a server as a voter, or promote a non-voter.
 
-        The leader first brings it up to date (``Config.catch_up_rounds``), so that the cluster
-        does not have to wait for it.  For a voter this changes its address.
+        Call this method on the leader. The leader first lets the server catch up with the log (see
+        ``Config.catch_up_rounds``), so that commits do not have to wait for it. If the server is already a
+        voter, only its address is updated. See sections 4.1 and 4.2.1 of the Raft dissertation.
 
         Args:
-            prev_index: 0, or the index of the configuration that you decided upon
-                (``get_configuration().index``): if another one is in force, nothing happens.
-            timeout: how long it may wait for its turn and for the server to catch up (then
-                EnqueueTimeoutError, and nothing has changed).  None: as long as it takes, but a
-                server that cannot be reached is given up after ten election timeouts.
+            id: The server's ID.
+            address: The address at which the other members reach the server.
+            prev_index: If nonzero, make the change only if the current configuration has this index, as
+                returned by ``get_configuration().index``. This protects against concurrent changes.
+            timeout: Seconds to wait for earlier membership changes and for the server to catch up. With None
+                there is no limit, but the leader gives up on an unreachable server after ten election
+                timeouts.
 
-        Returns a future that resolves once the change is committed.  It fails with ConfigError
-        if the change is illegal, NotLeaderError, LeadershipTransferInProgressError, or
-        LeadershipLostError (it may still happen).
+        Returns:
+            A future that resolves once the change is committed.
 
-        Source: dissertation §4.1, §4.2.1.
+        Raises:
+            ConfigError: If an argument has the wrong type or, through the future, if the change is invalid.
+            NotLeaderError: Through the future, if this server is not the leader.
+            EnqueueTimeoutError: Through the future, if the timeout expired. Nothing was changed.
+            LeadershipTransferInProgressError: Through the future, during a leadership transfer.
+            LeadershipLostError: Through the future, if this server lost leadership. The change may still take
+                effect.
         """
         return self._change(MembershipChange(Change.ADD_VOTER, id, address, prev_index), timeout)
 
     def add_nonvoter(
         self, id: str, address: str, prev_index: int = 0, timeout: float | None = None
     ) -> IndexFuture[None]:
-        """Let a server receive the log without a vote.  A voter keeps its vote: only its address changes.
+        """Add a server as a non-voter, which receives the log but does not count toward the quorum.
 
-        Arguments and errors as for ``add_voter``; it is not waited for.
+        etcd calls such a server a learner. If the server is already a voter, it keeps its vote and only its
+        address is updated. The arguments and errors are the same as for ``add_voter``, but the leader does
+        not wait for the server to catch up.
         """
         return self._change(MembershipChange(Change.ADD_NONVOTER, id, address, prev_index), timeout)
 
     def demote_voter(
         self, id: str, prev_index: int = 0, timeout: float | None = None, *, force: bool = False
     ) -> IndexFuture[None]:
-        """Take a server's vote away; it goes on receiving the log.  As for ``remove_server``."""
+        """Turn a voter into a non-voter, which continues to receive the log.
+
+        The arguments, the quorum check and the errors are the same as for ``remove_server``.
+        """
         return self._change(MembershipChange(Change.DEMOTE_VOTER, id, "", prev_index, force), timeout)
 
     def remove_server(
         self, id: str, prev_index: int = 0, timeout: float | None = None, *, force: bool = False
     ) -> IndexFuture[None]:
-        """Remove a server, which may be the leader itself.  As for ``add_voter``.
+        """Remove a server from the cluster.
 
-        A removed leader steps down once the change is committed, and shuts down
-        (``Config.shutdown_on_remove``).
+        Call this method on the leader. A leader that removes itself steps down once the change is committed
+        and, by default, shuts down (see ``Config.shutdown_on_remove``).
 
         Before it removes a voter, the leader sends a round of heartbeats and waits until a quorum of the
-        remaining voters has responded.  That takes at most one election timeout, regardless of ``timeout``.
+        remaining voters has responded. That takes at most one election timeout, regardless of ``timeout``.
 
         Args:
-            force: skip that check.  If the remaining voters have no quorum, the cluster is then
-                unavailable until enough of them are back.
+            id: The server's ID.
+            prev_index: If nonzero, make the change only if the current configuration has this index.
+            timeout: Seconds to wait for earlier membership changes.
+            force: Whether to skip the quorum check. If the remaining voters have no quorum, the cluster is
+                then unavailable until enough of them are back.
+
+        Returns:
+            A future that resolves once the change is committed. It can also fail with the errors of
+            ``add_voter``.
 
         Raises:
-            QuorumLossError: through the future, if too few voters responded.  Nothing was changed.
+            QuorumLossError: Through the future, if too few voters responded. Nothing was changed.
         """
         return self._change(MembershipChange(Change.REMOVE_SERVER, id, "", prev_index, force), timeout)
 
@@ -482,7 +546,10 @@ class Raft:
         return future
 
     def get_configuration(self) -> ConfigurationFuture:
-        """The latest members in this server's log, and the index of their entry.  Never blocks."""
+        """Return the latest configuration in this server's log, which may not be committed yet.
+
+        The returned future is already done. Its ``index`` is the log index of the configuration.
+        """
         self._check_usable()
         configurations = self._state.configurations
         future = ConfigurationFuture(self._runtime)
@@ -491,15 +558,25 @@ class Raft:
         return future
 
     def leadership_transfer(self, id: str | None = None, address: str | None = None) -> RaftFuture[None]:
-        """Hand leadership to the voter ``id``, to the one at ``address``, or to the most up to date one.
+        """Transfer leadership to another voter.
 
-        The future resolves once that server leads, as far as this one has heard.  It has one
-        election timeout to catch up, and another one to be elected; after that, or if another
-        server won, the future fails with TransferFailedError, and this one may lead again.
-        Meanwhile commands fail with LeadershipTransferInProgressError.  It also fails with
-        NotLeaderError, NotVoterError and ConfigError.
+        Call this method on the leader. The target has one election timeout to catch up and another to win the
+        election. Commands fail with LeadershipTransferInProgressError during the transfer. See section 3.10
+        of the Raft dissertation.
 
-        Source: dissertation §3.10.
+        Args:
+            id: The ID of the target. If both ``id`` and ``address`` are None, the leader chooses the most
+                up-to-date voter.
+            address: The address of the target, as an alternative to ``id``.
+
+        Returns:
+            A future that resolves once this server learns that the target is the leader.
+
+        Raises:
+            TransferFailedError: Through the future, if the transfer timed out or another server won the
+                election. This server may then remain or again become the leader.
+            NotLeaderError: Through the future, if this server is not the leader.
+            NotVoterError, ConfigError: Through the future, if the target is not a valid successor.
         """
         self._check_usable()
         future: RaftFuture[None] = RaftFuture(self._runtime)
@@ -507,10 +584,13 @@ class Raft:
         return future
 
     def campaign(self) -> RaftFuture[None]:
-        """Stand for election now; the future resolves when that begins.
+        """Start an election now and return a future that resolves once the election has started.
 
-        With pre-votes the others refuse while they hear from a leader.  On the leader nothing
-        happens.  Fails with NotVoterError on a server that may not stand.
+        With ``Config.pre_vote``, the other servers reject the attempt while they are in contact with a
+        leader. On the leader, this method does nothing.
+
+        Raises:
+            NotVoterError: Through the future, if this server is not eligible to campaign.
         """
         self._check_usable()
         future: RaftFuture[None] = RaftFuture(self._runtime)
@@ -520,15 +600,19 @@ class Raft:
             self._node.ask(CampaignRequested(future))
         return future
 
-    # -- reads -----------------------------------------------------------------------------------
+    # Reads
 
     def verify_leader(self) -> RaftFuture[None]:
-        """A future that resolves once a majority of the voters has confirmed, after this call, that
-        this server leads.  It fails with NotLeaderError otherwise.
+        """Return a future that resolves once a quorum has confirmed that this server is still the leader.
 
-        With ``Config.lease_reads`` it may be done at once: a majority has promised to elect nobody else yet.
+        Only confirmations of heartbeats sent after this call count. With ``Config.lease_reads``, the future
+        is done immediately while the leader holds a read lease.
 
-        It says nothing about how far the FSM is: to read, use ``read_index``.
+        The state machine may still lag behind the log, so use ``read_index`` or ``read`` for linearizable
+        reads.
+
+        Raises:
+            NotLeaderError: Through the future, if this server is not the leader or loses leadership.
         """
         self._check_usable()
         future: RaftFuture[None] = RaftFuture(self._runtime)
@@ -539,15 +623,22 @@ class Raft:
         return future
 
     def read_index(self, timeout: float | None = None) -> RaftFuture[int]:
-        """A future that resolves once our FSM holds every write acknowledged before this call.
+        """Return a future that resolves once a read of the local state machine is linearizable.
 
-        Works on any member: one that does not lead asks the leader.  All reads that wait share
-        one round of heartbeats; with ``Config.lease_reads`` the leader mostly needs none.  The result
-        is the log index.  It goes on trying through elections until ``timeout`` seconds have passed
-        (then ReadTimeoutError; None = no limit).
-        Fails with UnsupportedProtocolError where a Go server leads.
+        At that point, the state machine has applied every write that was acknowledged before this call. This
+        method works on any member; a follower requests the read index from the leader. Concurrent reads share
+        one round of heartbeats, and with ``Config.lease_reads`` the leader usually needs none. See section
+        6.4 of the Raft dissertation.
 
-        Source: dissertation §6.4.
+        Args:
+            timeout: Seconds to keep trying, including across elections.
+
+        Returns:
+            A future that resolves to the read index.
+
+        Raises:
+            ReadTimeoutError: Through the future, if the timeout expired.
+            UnsupportedProtocolError: Through the future, if the leader is a hashicorp/raft server.
         """
         self._check_usable()
         future: RaftFuture[int] = RaftFuture(self._runtime)
@@ -563,19 +654,24 @@ class Raft:
     @overload
     def read(self, function: Callable[[], _T], timeout: float | None = None) -> RaftFuture[_T]: ...
     def read(self, function: Callable[..., _T], timeout: float | None = None) -> RaftFuture[_T]:
-        """Call ``function`` with our FSM between two commands; the future has what it returned or raised.
+        """Perform a linearizable read by calling ``function`` between two commands.
 
-        What it sees holds every write acknowledged before this call, as for ``read_index``, and no command that is
-        half applied: for several values that belong together.  Works on any member.
+        As with ``read_index``, the function sees every write that was acknowledged before this call. It also
+        never sees a partially applied command, so it can read several related values consistently. This
+        method works on any member.
 
         Args:
-            function: runs on the thread that applies commands, which wait for it: copy what you need, and work with
-                it afterwards.  It changes nothing, and what it returns is no part of the state that commands go on
-                changing.  One that needs no argument is called without.
-            timeout: as for ``read_index``.  One that has not begun by then is never called.
+            function: Called with the state machine, or without arguments if it needs none. It runs on the FSM
+                thread and delays commands, so it should only copy the data it needs. It must not modify the
+                state or return objects that later commands will modify.
+            timeout: Seconds to keep trying. If the function has not started by then, it is never called.
+
+        Returns:
+            A future that resolves to the function's return value or fails with the exception that it raised.
+            It can also fail with the errors of ``read_index``.
 
         Raises:
-            ConfigError: ``function`` is none that could run there.
+            ConfigError: If ``function`` cannot be called in this way.
         """
         self._check_usable()
         return self._read(StateRead(self._runtime, self._node.context.fsm, self._fsm, function), timeout)
@@ -594,79 +690,96 @@ class Raft:
         else:
             request.future.try_set_exception(self._refusal())
 
-    # -- programs among themselves -----------------------------------------------------------------
+    # Application RPCs
 
     def ask(
         self, id: str, request: bytes, timeout: float = 10.0, address: str | None = None
     ) -> RaftFuture[bytes]:
-        """Put ``request`` to the program around the member ``id``; the future has what it answers.
+        """Send an application-defined request to another member and return a future for its response.
 
-        It goes over the connections that members have anyway, arrives once or not at all, and changes nothing
-        in the log.  An empty one is answered, with b"", by any server that runs.
+        The handler that the other member registered with ``answer_with`` produces the response. The request
+        uses the existing Raft connections, is delivered at most once and is not written to the log. Any
+        running server responds to an empty request with ``b""``.
 
         Args:
-            request: opaque to pyraft; 16 MiB at most, as the answer.
-            timeout: seconds until the future fails if no answer has come.
-            address: where the server is, if this one does not know it as a member; the ``id`` "" then
-                means whoever is there.
-
-        Fails with NotDeliveredError if that program did not get it, so that asking again is safe: there is no
-        such member or no connection, or too many questions are under way.  With UnsupportedProtocolError if the
-        other server does not know such questions (a Go server, an older pyraft), or the transport does not carry
-        them.  With any other TransportError nobody knows whether it was heard.
+            id: The member's ID. If ``address`` is given, an empty ID matches any server at that address.
+            request: The payload, which pyraft does not interpret. Requests and responses are limited to 16
+                MiB.
+            timeout: Seconds to wait for the response. None is not allowed.
+            address: The server's address, if this server does not know it as a member.
 
         Raises:
-            TypeError: ``request`` is not bytes.
-            CommandTooLargeError: it is too long.
+            TypeError: If ``request`` is not bytes.
+            CommandTooLargeError: If ``request`` is too large.
+            NotDeliveredError: Through the future, if the handler did not receive the request because the
+                member is unknown, there is no connection or too many requests are in flight. It is safe to
+                retry.
+            UnsupportedProtocolError: Through the future, if the transport or the other server (hashicorp/raft
+                or an older pyraft) does not support these requests.
+            TransportError: Through the future, for any other failure. The handler may have received the
+                request.
         """
         request = _as_bytes(request)
         if len(request) > MAX_QUESTION_BYTES:
             raise CommandTooLargeError(
-                f"the question has {len(request)} bytes, and may have {MAX_QUESTION_BYTES}: ask in smaller pieces"
+                f"the request is {len(request)} bytes, which exceeds the limit of {MAX_QUESTION_BYTES}. "
+                "Split it into smaller requests"
             )
         deadline = self._runtime.deadline(timeout)
         if deadline is None:
-            raise ConfigError("timeout=None: a question needs an end; pass a number of seconds")
+            raise ConfigError("timeout must be a number of seconds for ask(), got None")
         self._check_usable()
         future: RaftFuture[bytes] = RaftFuture(self._runtime)
         peer = self._find(id) if address is None else Server(id, address)
         if self._state.role is RaftState.SHUTDOWN:
             future.try_set_exception(self._shut_down())
         elif peer is None:
-            future.try_set_exception(NotDeliveredError(f"{self._config.local_id} knows no member {id!r}"))
+            future.try_set_exception(
+                NotDeliveredError(f"{id!r} is not a member known to {self._config.local_id}")
+            )
         else:
             self._node.questions.ask(peer, request, deadline, future)
         return future
 
     def _find(self, id: str) -> Server | None:
-        leader = self._state.leader  # may be newer than the members in our log
+        leader = self._state.leader  # may be more recent than the configuration in the local log
         if leader is not None and leader[0] == id:
             return Server(*leader)
         return self._state.configurations.latest.find(id)
 
     def answer_with(self, handler: Callable[[bytes], bytes | Future[bytes]] | None) -> None:
-        """Let ``handler`` answer what other members ``ask`` this one; None = nobody does.  Before ``start`` or later.
+        """Set the handler for requests that other members send with ``ask``.
 
-        Each question has a thread of its own, where ``handler`` may wait, also for this server.  It returns bytes,
-        or a future that has them later, as one made of ``apply()``.  What it raises is logged, and the member that
-        asks gets it as the text of a TransportError.  At most 32 questions are answered at a time.
+        This method may be called before or after ``start``. Each request runs on its own thread, so the
+        handler may block, even on this server's futures. At most 32 requests are handled concurrently. If the
+        handler raises, the exception is logged and the sender receives its text in a TransportError.
+
+        Args:
+            handler: A function that takes the request and returns the response, either as bytes or as a
+                future that resolves to bytes. None removes the handler.
+
+        Raises:
+            ConfigError: If ``handler`` is not callable.
         """
         if handler is not None and not callable(handler):
             raise ConfigError(
-                f"{handler!r} cannot answer: pass a function that takes bytes and returns bytes"
+                f"handler must be a function that takes bytes and returns bytes, got {handler!r}"
             )
         self._node.questions.handler = handler
 
-    # -- snapshots -------------------------------------------------------------------------------
+    # Snapshots and backups
 
     def snapshot(self) -> SnapshotFuture:
-        """Take a snapshot now; the future has its ``meta`` and ``open()`` once it is durable.
+        """Take a snapshot now and return a future that resolves once it is durable.
 
-        Where nothing was applied since the newest one, that is what the future has.  Fails with
-        NothingNewToSnapshotError (nothing was ever applied), SnapshotFailedError (the FSM), or
-        StorageError (the disk); the server goes on in each case.
+        The future provides the snapshot's ``meta`` and can ``open()`` its data. If nothing has been applied
+        since the latest snapshot, the future refers to that snapshot. The server keeps running after any of
+        the errors below. See section 7 of the Raft paper.
 
-        Source: Raft paper §7.
+        Raises:
+            NothingNewToSnapshotError: Through the future, if no entry has ever been applied.
+            SnapshotFailedError: Through the future, if the state machine failed to produce the snapshot.
+            StorageError: Through the future, if the snapshot could not be stored.
         """
         self._check_usable()
         future = SnapshotFuture(self._runtime)
@@ -677,22 +790,30 @@ class Raft:
         return future
 
     def backup(self, file: str | os.PathLike[str] | BinaryIO) -> SnapshotFuture:
-        """Write the state to one file that ``restore`` takes, and that says whether it is whole.
+        """Write the current state to a single, checksummed file that ``restore`` accepts.
 
-        Works on every member, and where nothing is new; a follower's may lack the latest commands.  A
-        path is replaced only by a whole backup that is durable, and stays as it is otherwise.  An open
-        binary file gets the bytes on a thread of their own, and stays open.
+        This method works on any member, even if nothing has changed since the latest snapshot. A follower's
+        backup may lack the most recent commands. A failed backup does not stop the server.
 
-        The future has what the backup covers.  Fails as ``snapshot``, with SnapshotFailedError (the
-        file cannot be written, the disk is full), or ConfigError (that name is no file's); the server goes on.
+        Args:
+            file: A path or an open binary file. A path is replaced only once the backup is complete and
+                durable. An open file is written on a separate thread and is left open.
+
+        Returns:
+            A future that resolves to the backup's ``SnapshotMeta``. It can also fail with the errors of
+            ``snapshot``.
+
+        Raises:
+            ConfigError: If ``file`` is neither a path nor a writable file or, through the future, if the path
+                does not name a file.
+            SnapshotFailedError: Through the future, if the file cannot be written, for example because the
+                disk is full.
         """
         self._check_usable()
         if isinstance(file, str | os.PathLike):
             file = os.path.abspath(os.fsdecode(file))
         elif not hasattr(file, "write"):
-            raise ConfigError(
-                f"backup() needs a path or a file that was opened to write bytes, and not {file!r}"
-            )
+            raise ConfigError(f"backup() requires a path or a file opened for binary writing, got {file!r}")
         future = SnapshotFuture(self._runtime)
         if self._state.role is RaftState.SHUTDOWN:
             future.try_set_exception(self._shut_down())
@@ -706,25 +827,39 @@ class Raft:
         reader: BinaryIO | None = None,
         timeout: float | None = None,
     ) -> RaftFuture[None]:
-        """Replace the state of the whole cluster by a backup.  For disasters, on the leader.
+        """Replace the state of the entire cluster with a backup.
 
-        The members stay as they are.  Commands that are in flight fail with
-        AbortedByRestoreError; later ones wait.  Every follower gets the snapshot.  The future
-        resolves once a majority has it.  Should this leader fail before that, the cluster may
-        go on without the snapshot.  This server then stops, and says how it comes back.
+        Call this method on the leader, and only for disaster recovery. The membership does not change.
+        Commands in flight fail with AbortedByRestoreError, and later commands wait for the restore.
+
+        The leader's state machine loads the backup first. If it raises, its previous state is restored and
+        nothing changes. Otherwise the leader sends the snapshot to every follower. If the leader fails before
+        a quorum has the snapshot, the cluster may continue without it. This server then stops with an error
+        that explains how to bring it back.
 
         Args:
-            meta: what ``backup`` wrote, a path or an open binary file, which is checked before anything
-                else happens; or the description of a snapshot that ``reader`` reads: its ``size`` is
-                checked, its index is not used again.
-            reader: gives that snapshot's bytes, on the snap thread; the caller closes it afterwards.
-            timeout: how long reading may take (then EnqueueTimeoutError, and nothing has changed).
+            meta: A path or an open binary file that contains a backup written by ``backup``; it is verified
+                before anything changes. Alternatively, the ``SnapshotMeta`` of the snapshot in ``reader``;
+                its ``size`` is verified, and the log continues after its ``index``.
+            reader: The snapshot data, if ``meta`` is a ``SnapshotMeta``. It is read on the snapshot thread,
+                and the caller closes it afterward.
+            timeout: Seconds allowed for reading the snapshot.
 
-        Our FSM reads it first: if it raises, it gets its old state again, and nothing has changed.
+        Returns:
+            A future that resolves once a quorum has the snapshot.
 
-        Fails with NotLeaderError, ConfigError (a configuration is not committed yet),
-        SnapshotFailedError (the reader, or our FSM), StoreFullError, StorageError (of which it is unknown whether
-        the snapshot is on the disk, so the server stops), LeadershipLostError (nobody knows).
+        Raises:
+            ConfigError: If the arguments are invalid or, through the future, if a membership change is not
+                committed yet.
+            NotLeaderError: Through the future, if this server is not the leader.
+            EnqueueTimeoutError: Through the future, if the timeout expired. Nothing was changed.
+            SnapshotFailedError: Through the future, if the snapshot could not be read or the state machine
+                rejected it.
+            StoreFullError: Through the future, if there is not enough disk space.
+            StorageError: Through the future, if it is unknown whether the snapshot reached the disk. The
+                server stops.
+            LeadershipLostError: Through the future, if this server lost leadership. The restore may still
+                take effect.
         """
         self._check_usable()
         future: IndexFuture[None] = IndexFuture(self._runtime)
@@ -735,16 +870,17 @@ class Raft:
             self._node.snapshotter.restore(restoring)
         return future
 
-    # -- waiting ---------------------------------------------------------------------------------
+    # Waiting
 
     def wait_for_leader(self, timeout: float | None = None) -> ServerInfo:
-        """Block until this server knows a leader (itself or another); return who leads.
+        """Block until this server knows of a leader, which may be itself, and return the leader.
 
-        In a coroutine: ``leader = await raft.wait_for_leader(timeout)``, and the loop goes on meanwhile.
+        In a coroutine, write ``leader = await raft.wait_for_leader(timeout)``, which does not block the event
+        loop.
 
         Raises:
-            TimeoutError: none is known in time.
-            RaftShutdownError: the server stopped.
+            TimeoutError: If no leader is known after ``timeout`` seconds. The message gives the likely cause.
+            RaftShutdownError: If the server has stopped.
         """
         self._check_usable()
         timeout = checked_timeout(timeout)
@@ -759,7 +895,7 @@ class Raft:
         def outcome(is_known: bool) -> ServerInfo:
             if not is_known:
                 raise TimeoutError(
-                    f"{self._config.local_id} knows no leader after {timeout:g} s (term {self.term}, "
+                    f"{self._config.local_id} has no known leader after {timeout:g} s (term {self.term}, "
                     f"{self._state.role}): {self._node.context.problems.why_no_leader()}"
                 )
             if not found:
@@ -776,66 +912,68 @@ class Raft:
         return outcome(news.wait_until(known, timeout))
 
     def wait_applied(self, index: int, timeout: float | None = None) -> None:
-        """Block until our FSM has applied the entry at ``index``.
+        """Block until the local state machine has applied the entry at ``index``.
 
         Raises:
-            TimeoutError: not in time.
-            RaftShutdownError: the server stopped.
+            TimeoutError: If the entry has not been applied after ``timeout`` seconds.
+            RaftShutdownError: If the server stopped first.
+            WouldDeadlockError: If the call would block a pyraft thread or an asyncio event loop.
         """
         self._check_usable()
         timeout = checked_timeout(timeout)
         fsm = self._node.context.fsm
         if not fsm.wait_applied(index, timeout):
             raise TimeoutError(
-                f"{self._config.local_id} has applied {fsm.applied_index} and not {index} after {timeout:g} s"
+                f"{self._config.local_id} did not apply index {index} within {timeout:g} s (applied index: "
+                f"{fsm.applied_index})"
             )
         if fsm.applied_index < index:
             raise self._shut_down()
 
-    # -- what is known ---------------------------------------------------------------------------
+    # Status and settings
 
     @property
     def state(self) -> RaftState:
-        """The role: FOLLOWER, CANDIDATE, LEADER or SHUTDOWN."""
+        """The server's current role: FOLLOWER, CANDIDATE, LEADER or SHUTDOWN."""
         return self._state.role
 
     @property
     def leader_id(self) -> str | None:
-        """The leader's id as far as known."""
+        """The ID of the current leader, or None if this server does not know of one."""
         leader = self._state.leader
         return None if leader is None else leader[0]
 
     @property
     def leader_address(self) -> str | None:
-        """The leader's address as far as known."""
+        """The address of the current leader, or None if this server does not know of one."""
         leader = self._state.leader
         return None if leader is None else leader[1]
 
     @property
     def term(self) -> int:
-        """The latest term seen."""
+        """The latest term that this server has seen."""
         return self._state.ballot.term
 
     @property
     def last_index(self) -> int:
-        """Index of the last entry in our log."""
+        """The index of the last entry in this server's log."""
         return self._state.log.last.index
 
     @property
     def commit_index(self) -> int:
-        """Highest index known to be committed."""
+        """The highest index that this server knows to be committed."""
         return self._state.commit_index
 
     @property
     def applied_index(self) -> int:
-        """Index of the last entry that our FSM has really applied."""
+        """The index of the last entry that the local state machine has finished applying."""
         return self._node.context.fsm.applied_index
 
     @property
     def last_contact(self) -> float | None:
-        """Seconds since a leader was heard from; 0 on a leader; None if never.
+        """The seconds since the last contact with a leader: 0 on the leader, and None if there was none.
 
-        The clock stands still while the machine sleeps.
+        Time during which the machine was suspended is not counted.
         """
         if self._state.role is RaftState.LEADER:
             return 0.0
@@ -843,11 +981,15 @@ class Raft:
         return None if heard is None else max(self._runtime.now() - heard, 0.0)
 
     def status(self) -> Status:
-        """Everything above at once, and on a leader how far each peer is.  Any thread; never blocks."""
+        """Return the server's current status, including each peer's replication progress on the leader.
+
+        This method never blocks.
+        """
         context, state = self._node.context, self._state
         leader_id, leader_address = state.leader or (None, None)
         leads = state.role is RaftState.LEADER
-        # Once, and after the commit index: members that are not committed may be replaced meanwhile.
+        # Read the configurations once, and after the commit index, because an uncommitted configuration may
+        # be replaced concurrently.
         commit_index, configurations = state.commit_index, state.configurations
         return Status(
             id=self._config.local_id,
@@ -884,40 +1026,52 @@ class Raft:
         return {id: _peer_status(session, members, now) for id, session in leadership.sessions.items()}
 
     def register_observer(self, observer: Observer) -> None:
-        """Let ``observer`` see what happens from now on: roles, leaders, peers, votes, heartbeats."""
+        """Start delivering events to ``observer``.
+
+        The events are changes of role, leader and peers, incoming vote requests, and failed or resumed
+        heartbeats.
+
+        Raises:
+            ConfigError: If ``observer`` is not an ``Observer``.
+        """
         self._fork_guard.check(f"server {self._config.local_id}")
         if not isinstance(observer, Observer):
-            raise ConfigError(f"{observer!r} is not an Observer: make one with pyraft.Observer()")
+            raise ConfigError(f"observer must be a pyraft.Observer, got {observer!r}")
         self._node.context.notifier.register(observer)
         if self._node.is_down:
             self._node.context.notifier.deregister(observer)
 
     def deregister_observer(self, observer: Observer) -> None:
-        """Let ``observer`` see no more; nothing if it is not registered."""
+        """Stop delivering events to ``observer``. Do nothing if it is not registered."""
         self._node.context.notifier.deregister(observer)
 
     def leadership_changes(self) -> LeadershipChanges:
-        """A subscription to whether this server begins or stops to lead.  Iterate it, or ``get(timeout)``.
+        """Return a subscription that reports when this server gains or loses leadership.
 
-        It tells what changes from now on.  What is so already, ``state`` says: look at it after subscribing.
+        Iterate over the subscription or call its ``get`` method. It reports only changes that happen after
+        this call, so subscribe first and then read ``state`` for the current role.
         """
         return LeadershipChanges(self._node.context.leaderships)
 
     @property
     def config(self) -> Config:
-        """The settings in force."""
+        """The server's current settings, including changes made by ``reload_config``."""
         return self._config
 
     def reload_config(self, settings: ReloadableConfig) -> None:
-        """Replace all the settings that can change while the server runs; all or none.
+        """Atomically replace all settings that can change while the server is running.
+
+        To change a single setting, pass ``dataclasses.replace(raft.reloadable_config(), ...)``.
 
         Raises:
-            ConfigError: they are invalid, or contradict the rest; nothing has changed.
+            ConfigError: If a value is invalid or conflicts with another setting. Nothing is changed.
+            RaftShutdownError: If the server has stopped.
         """
         self._check_usable()
         if not isinstance(settings, ReloadableConfig):
             raise ConfigError(
-                f"{settings!r} is not a ReloadableConfig: use for example replace(raft.reloadable_config(), ...)"
+                f"settings must be a ReloadableConfig, got {settings!r}. Use "
+                "replace(raft.reloadable_config(), ...) to create one"
             )
         if self._state.role is RaftState.SHUTDOWN:
             raise self._shut_down()
@@ -926,11 +1080,11 @@ class Raft:
             self._node.reload(self._config)
 
     def reloadable_config(self) -> ReloadableConfig:
-        """The settings in force that ``reload_config`` can change."""
+        """Return the current values of the settings that ``reload_config`` can change."""
         return ReloadableConfig.of(self._config)
 
     def stats(self) -> dict[str, str]:
-        """The figures that operators look at, as text; the keys are hashicorp/raft's."""
+        """Return diagnostic statistics as strings, under the same keys as ``Stats`` in hashicorp/raft."""
         state, fsm = self._state, self._node.context.fsm
         contact = self.last_contact
         configurations = state.configurations
@@ -957,9 +1111,10 @@ class Raft:
         }
 
     def metrics(self) -> dict[str, int | float]:
-        """All counters, gauges and histograms; ``pyraft.metrics.METRICS`` says what each means.
+        """Return the current value of every counter, gauge and histogram.
 
-        ``pyraft.metrics.quantile`` reads a histogram: for example the p99 of ``commit_seconds``.
+        ``pyraft.metrics.METRICS`` describes each metric. Use ``pyraft.metrics.quantile`` to estimate a
+        percentile from a histogram, such as the p99 of ``commit_seconds``.
         """
         context = self._node.context
         numbers = context.metrics.as_dict()
@@ -975,19 +1130,27 @@ class Raft:
         return numbers
 
     def history_at(self, index: int) -> int:
-        """A number for what the log had been up to ``index``, the same on all members; 0 = unknown.
+        """Return a number that identifies the log's history up to ``index``, or 0 if it is unknown.
 
-        Another cluster has another one, and so has this one where it lost the end of its log and went on.  Whoever
-        keeps an index, to go on from there later, sees by it whether that still means the same.  Now and then a member
-        says something else although nothing has changed: begin anew then, too.
+        The number is the same on all members. It differs in another cluster, and in this cluster if the end
+        of the log was lost and then overwritten. An application that saves an index in order to resume from
+        it can save this number too, and compare it later to check that the index still refers to the same
+        history.
+
+        Occasionally a member returns a different number although the history has not changed. Treat that like
+        any other mismatch and start from scratch.
         """
         return self._state.log.checksum.history_at(index)
 
     def follow_entries(self, follower: Callable[[str, int, int, float], None] | None) -> None:
-        """Have ``follower(step, first, last, seconds)`` called whenever entries were written to this server's log
-        (``step`` is "write") or given to its state machine ("apply").  None = nobody.
+        """Set a tracing callback that is called whenever entries are written or applied.
 
-        It is called on threads that everything waits for: let it note what it hears, and return.  For tracing.
+        The callback runs on the main thread or the FSM thread, so it must only record the event and return.
+
+        Args:
+            follower: Called as ``follower(step, first, last, seconds)``. ``step`` is "write" for a write to
+                this server's log and "apply" for a call to its state machine, ``first`` and ``last`` are log
+                indexes, and ``seconds`` is the duration. None removes the callback.
         """
         self._node.context.metrics.on_entries = follower
 
@@ -995,11 +1158,12 @@ class Raft:
         return f"<Raft {self._config.local_id} at {self._transport.local_address} [{self._state.role}]>"
 
     def _check_usable(self) -> None:
-        if self._fork_guard.is_child:  # or its text would be made for every command
+        if self._fork_guard.is_child:  # avoids formatting the string below for every command
             self._fork_guard.check(f"server {self._config.local_id}")
         if not self._started:
             raise NotStartedError(
-                f"server {self._config.local_id} has not been started: call start(), or use it in a with block"
+                f"server {self._config.local_id} has not been started. Call start(), or use it in a with "
+                "block"
             )
 
     def _shut_down(self) -> RaftShutdownError:
@@ -1007,7 +1171,7 @@ class Raft:
 
 
 class BarrierFuture(IndexFuture[Any]):
-    """Resolves to the barrier's own index."""
+    """A future that resolves to the log index of the barrier entry."""
 
     def try_set_result(self, value: Any) -> bool:
         return super().try_set_result(self._index)
@@ -1021,28 +1185,30 @@ def bootstrap_cluster(
     transport: Transport,
     configuration: Configuration,
 ) -> None:
-    """Write the beginning of a new cluster into the stores of a server that is not running.
+    """Write the initial state of a new cluster to the stores of a server that is not running.
 
-    Do it on one server only, or with the same configuration on each.
+    Call this function for one server only, or with the same configuration for every server.
+    ``Raft.open(bootstrap=...)`` is safer for most applications, because it detects a server whose disk was
+    wiped.
 
     Raises:
-        CantBootstrapError: the stores hold state already.
-        ConfigError: the configuration is invalid.
+        CantBootstrapError: If the stores already contain state.
+        ConfigError: If the configuration is invalid, or the stores are in use or belong to another server.
     """
     check_configuration(configuration)
     check_newcomers(transport.check_address, configuration)
     check_stores_available(log_store, stable_store, config.local_id)
     if has_existing_state(log_store, stable_store, snapshot_store):
-        raise CantBootstrapError(f"{config.local_id} has state already: bootstrap only works on new clusters")
+        raise CantBootstrapError(f"{config.local_id} already has state: bootstrap only works on new clusters")
     stable_store.set(BALLOT_KEY, encode_ballot(Ballot(1)))
     log_store.store_log(Log(1, 1, LogType.CONFIGURATION, encode_configuration(configuration)))
 
 
 def has_existing_state(log_store: LogStore, stable_store: StableStore, snapshot_store: SnapshotStore) -> bool:
-    """Tell whether the stores belong to a server that has been part of a cluster.
+    """Return whether the stores belong to a server that has been part of a cluster.
 
-    A bootstrap that was cut off between its two writes leaves term 1 and an empty log: that
-    is no state, and the bootstrap may be repeated.
+    A bootstrap that was interrupted between its two writes leaves term 1 and an empty log. That does not
+    count as existing state, so the bootstrap can be repeated.
     """
     return (
         has_promised(load_ballot(stable_store))
@@ -1060,7 +1226,8 @@ def _as_bytes(value: object) -> bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     raise TypeError(
-        f"a command is bytes and not {type(value).__name__}: encode it first, for example text.encode()"
+        f"a command must be bytes, got {type(value).__name__}. Encode it first, for example with "
+        "text.encode()"
     )
 
 
@@ -1086,12 +1253,13 @@ def _restoring(meta: Any, reader: Any, future: RaftFuture[None], deadline: float
         return Restoring(None, meta, future, deadline)
     if not isinstance(meta, SnapshotMeta) or not hasattr(reader, "read"):
         raise ConfigError(
-            "restore() needs a path or a file that backup() wrote; or a SnapshotMeta and a binary reader: for example "
-            "what SnapshotStore.open() gives"
+            "restore() requires a path or a file written by backup(), or a SnapshotMeta and a binary "
+            "reader such as those returned by SnapshotStore.open()"
         )
     if type(meta.index) is not int or not 0 <= meta.index <= LARGEST_INDEX:
         raise ConfigError(
-            f"the snapshot's index {meta.index!r} is no log index: the log goes on behind it and must have room there"
+            f"the snapshot's index must be an integer between 0 and {LARGEST_INDEX} so that the log can "
+            f"continue after it, got {meta.index!r}"
         )
     return Restoring(meta, reader, future, deadline)
 
@@ -1099,12 +1267,12 @@ def _restoring(meta: Any, reader: Any, future: RaftFuture[None], deadline: float
 def _check_change(change: MembershipChange) -> None:
     for name, value in (("id", change.id), ("address", change.address)):
         if not isinstance(value, str):
-            raise ConfigError(f"{change.kind.value}: {name}={value!r} is not text: pass a str")
+            raise ConfigError(f"{change.kind.value}: {name} must be a str, got {value!r}")
     if not isinstance(change.force, bool):
         raise ConfigError(f"{change.kind.value}: force must be True or False, got {change.force!r}")
     if type(change.prev_index) is not int or change.prev_index < 0:
         raise ConfigError(
-            f"{change.kind.value}: prev_index={change.prev_index!r} is not a log index: pass 0 or more"
+            f"{change.kind.value}: prev_index must be a non-negative integer, got {change.prev_index!r}"
         )
 
 
@@ -1130,9 +1298,7 @@ def _check_parts(
     ]
     for name, value, kind in expected:
         if not isinstance(value, kind):
-            raise ConfigError(
-                f"{name}={value!r} is not a {kind.__name__}: pass an instance of a subclass of pyraft's {kind.__name__}"
-            )
+            raise ConfigError(f"{name} must be an instance of pyraft.{kind.__name__}, got {value!r}")
     refuse_coroutines(fsm)
     if not config.local_id:
-        raise ConfigError("local_id is empty: give every server a name it keeps for life")
+        raise ConfigError("local_id must not be empty: give every server a unique, permanent ID")

@@ -1,7 +1,8 @@
-"""When a majority of the servers is lost for good: decide by hand who is left, and go on.
+"""Manual recovery of a cluster that has permanently lost its quorum.
 
-Offline: on stores that no running server uses.  What the lost servers alone had
-acknowledged is gone; what only the survivor had in its log counts as committed.
+Recovery is an offline operation on stores that no running server uses. Writes that only the lost servers had
+stored are gone, and every entry in the surviving server's log becomes committed, even if it was not committed
+before.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from .transport.base import Transport, check_newcomers
 
 _PIECE_BYTES = 1 << 20
 _TERMS_APART = 2**16
-"""More terms than a cluster goes through unheard by a server that is left."""
+"""A term gap that exceeds the number of terms that a cluster could pass through without a survivor noticing."""
 
 
 def recover_cluster(
@@ -55,19 +56,30 @@ def recover_cluster(
     *,
     runtime: Runtime | None = None,
 ) -> None:
-    """Make ``configuration`` the members of the cluster, as far as this server's stores go.
+    """Force a new configuration into the stores of a stopped server, to recover from a loss of quorum.
 
-    Stop every server that is left, do this on the one whose log goes furthest, with itself as
-    the only voter, start it, and add the others with empty stores.  (On several it is right only
-    if their logs end at the same entry: each makes its own end of the log final.)
+    Stop all surviving servers. Call this function for the server with the most up-to-date log, with that
+    server as the only voter. Then start it and add the other servers with empty stores. Recovering several
+    servers is safe only if their logs end with the same entry, because each one commits its own log.
 
-    The whole log is applied to ``fsm`` and becomes a snapshot, which holds the new
-    configuration.  ``fsm`` is used up by this: pass another one to Raft.
+    The function applies the entire log to ``fsm``, stores a snapshot with the new configuration and then
+    discards the log.
+
+    Args:
+        config: The server's settings. ``local_id`` must be a voter in ``configuration``.
+        fsm: A new state machine. Do not reuse it afterward; pass another instance to ``Raft``.
+        log_store: The server's log store.
+        stable_store: The server's stable store.
+        snapshot_store: The server's snapshot store.
+        transport: The server's transport, which validates the addresses.
+        configuration: The new members of the cluster.
+        runtime: The source of time, threads and randomness. Defaults to a ``ThreadRuntime``.
 
     Raises:
-        ConfigError: the configuration or the FSM is invalid; the stores are empty, or in use.
-        StorageError: the stores cannot be read or written.
-        FSMFailedError, SnapshotFailedError: the FSM cannot be brought to the end of the log.
+        ConfigError: If the configuration or the state machine is invalid, or the stores are empty or in use.
+        StorageError: If the stores cannot be read or written.
+        FSMFailedError: If the state machine cannot apply the log.
+        SnapshotFailedError: If the state machine cannot produce a snapshot.
     """
     check_configuration(configuration)
     _check_can_lead(config.local_id, configuration)
@@ -78,8 +90,8 @@ def recover_cluster(
     position = START_OF_LOG if restored is None else LogPosition(restored.term, restored.index)
     if not load_ballot(stable_store).term and not log_store.last_index() and restored is None:
         raise ConfigError(
-            f"refused to recover cluster with no initial state: the stores of {config.local_id} are empty. Is this the "
-            f"right directory?"
+            f"refused to recover cluster with no initial state: the stores of {config.local_id} are empty. "
+            "Check that this is the right directory"
         )
     log = NodeLog(log_store, position, b"" if restored is None else restored.lineage)
     _apply_all(ThreadRuntime() if runtime is None else runtime, config.local_id, fsm, log, restored)
@@ -94,16 +106,17 @@ def recover_cluster(
         state = fsm.snapshot()
     except Exception as error:
         raise SnapshotFailedError(
-            f"FSM.snapshot failed at the log's end with {error!r}: mend the FSM"
+            f"FSM.snapshot failed at the end of the log with {error!r}. Fix the state machine and recover "
+            "again"
         ) from error
     if not isinstance(state, FSMSnapshot | bytes):
         raise SnapshotFailedError(
-            f"FSM.snapshot returned {type(state).__name__}: return bytes or an FSMSnapshot"
+            f"FSM.snapshot must return bytes or an FSMSnapshot, got {type(state).__name__}"
         )
     captured = Captured(state, log.last.index, log.last.term, configuration, log.last.index)
     meta = write_snapshot(snapshot_store, captured, transport, log.checksum.upto(log.last))
     _check_newest(snapshot_store, meta)
-    if ballot.newborn is not None:  # nobody is left who could show that it has caught up
+    if ballot.newborn is not None:  # no leader remains that could help it reach its catch-up target
         _save(stable_store, replace(ballot, newborn=None))
     log.reset(log.last)
 
@@ -117,14 +130,14 @@ def recover_members(
     *,
     runtime: Runtime | None = None,
 ) -> None:
-    """As ``recover_cluster``, for whoever does not have the program's state machine.
+    """Force a new configuration like ``recover_cluster``, but without the application's state machine.
 
-    The new configuration becomes an entry at the end of the log, of a term in which nobody else has led.  The server
-    goes by it from its start on, elects itself, and so commits all that stands before.
+    The configuration is appended to the log in a term that no other server has used. When the server starts,
+    it adopts the configuration and elects itself, which commits all earlier entries.
 
     Raises:
-        ConfigError: the configuration is invalid; the stores are empty, or in use.
-        StorageError: the stores cannot be read or written, or a start could not use what they hold.
+        ConfigError: If the configuration is invalid, or the stores are empty or in use.
+        StorageError: If the stores cannot be read or written, or the server could not start from them.
     """
     check_configuration(configuration)
     _check_can_lead(server_id, configuration)
@@ -139,11 +152,13 @@ def recover_members(
     log.check_holds_commit(server_id)
     ballot = load_ballot(stable_store)
     ballot = replace(ballot, term=_term_of_its_own(ballot, log.last, server_id), voted_for=None)
-    _save(stable_store, ballot)  # first: in this term nobody may be voted for but who has the entry
-    if not _ends_with(log, configuration):  # else an earlier try came so far
+    # Save the term before the entries, so that this server cannot vote in that term for a candidate that
+    # lacks them.
+    _save(stable_store, ballot)
+    if not _ends_with(log, configuration):  # an earlier attempt may already have appended it
         now = runtime.wall_time_ns()
         log.replace_suffix(_entries_of_a_leader(log.last.index, ballot.term, configuration, now))
-    if ballot.newborn is not None:  # nobody is left who could show that it has caught up
+    if ballot.newborn is not None:  # no leader remains that could help it reach its catch-up target
         _save(stable_store, replace(ballot, newborn=None))
 
 
@@ -155,7 +170,7 @@ def _ends_with(log: NodeLog, members: Configuration) -> bool:
 
 
 def _entries_of_a_leader(last: int, term: int, members: Configuration, now: int) -> list[Log]:
-    """What one would append who leads ``term`` and changes the members: first a no-op that nobody else writes."""
+    """Return the entries that a leader of ``term`` would append: a unique no-op, then the configuration."""
     return [
         Log(last + 1, term, LogType.NOOP, data_of_its_own(now), appended_at=now),
         Log(last + 2, term, LogType.CONFIGURATION, encode_configuration(members), appended_at=now),
@@ -163,7 +178,7 @@ def _entries_of_a_leader(last: int, term: int, members: Configuration, now: int)
 
 
 class AnyState(FSM):
-    """Reads every snapshot, and understands none."""
+    """A state machine that reads and discards any snapshot, so that recovery can verify the snapshot."""
 
     def apply(self, log: Log) -> None:
         return None
@@ -177,31 +192,32 @@ class AnyState(FSM):
 
 
 def _check_can_lead(server_id: str, configuration: Configuration) -> None:
-    """Raise ConfigError unless the server that is recovered votes: its log would be nobody's."""
+    """Raise ConfigError unless the recovered server is a voter. Otherwise its log could never be committed."""
     if not server_id or configuration.is_voter(server_id):
         return
     ids = ", ".join(repr(server.id) for server in configuration.servers)
     if configuration.find(server_id) is not None:
-        problem = f"gives {server_id!r} no vote"
-        advice = (
-            "Give it one, or recover a server that has one and add this one to it, with an empty directory"
-        )
+        problem = f"lists {server_id!r} as a non-voter"
+        advice = "Make it a voter, or recover a voter and then add this server with an empty directory"
     else:
-        problem = f"does not name {server_id!r}: its ids are {ids}"
-        advice = "Correct the id"
+        problem = f"does not include {server_id!r} (its IDs are {ids})"
+        advice = "Correct the ID"
         if any(server.id == server.address for server in configuration.servers):
-            advice += "; in a file that has only addresses they are the ids, so use one with both (read_config_json)"
+            advice += (
+                "; a file that lists only addresses uses them as IDs, so use a file with both "
+                "(read_config_json)"
+            )
     raise ConfigError(
-        f"{server_id!r} is to be recovered, and the new configuration {problem}. So it could never lead. {advice}. "
-        f"Nothing has changed"
+        f"cannot recover {server_id!r}: the new configuration {problem}, so it could never become the "
+        f"leader. {advice}. Nothing was changed"
     )
 
 
 def _term_of_its_own(ballot: Ballot, last: LogPosition, server_id: str) -> int:
-    """A term in which no server that is lost, or is recovered by itself, has led.
+    """Return a term that neither a lost server nor a separately recovered server has used as leader.
 
-    Whoever led in a term that this server never heard of may have written other entries at the places
-    that come next.  With the same terms nobody could tell them apart if that disk came back.
+    A leader in a term that this server never saw may have written different entries at the next indexes. If
+    recovery reused that term and the lost disk came back, the conflicting entries would be indistinguishable.
     """
     return min(
         max(ballot.term, last.term) + _TERMS_APART + crc32(server_id.encode()) % _TERMS_APART, LAST_TERM
@@ -209,14 +225,15 @@ def _term_of_its_own(ballot: Ballot, last: LogPosition, server_id: str) -> int:
 
 
 def _check_newest(store: SnapshotStore, meta: SnapshotMeta) -> None:
-    """Raise StorageError unless a server would start from this snapshot: only it names the new members."""
+    """Raise StorageError unless the server would start from ``meta``, the only snapshot with the new members."""
     kept = [other.id for other in store.list()]
     if meta.id not in kept:
-        raise StorageError("the snapshot store did not keep the snapshot, so the log stays as it was")
+        raise StorageError("the snapshot store did not keep the snapshot, so the log was left unchanged")
     if kept[0] != meta.id:
         raise StorageError(
-            f"snapshot {kept[0]} comes before it in the snapshot store's list, so a server might not start from "
-            f"{meta.id}, which is there now; the log stays as it was. Move the other one away, and recover again"
+            f"the snapshot store lists snapshot {kept[0]} before the new snapshot {meta.id}, so the server "
+            f"might not start from the new one. The log was left unchanged. Move {kept[0]} aside and "
+            "recover again"
         )
 
 
@@ -227,14 +244,15 @@ def _save(stable_store: StableStore, ballot: Ballot) -> None:
         raise
     except Exception as error:
         raise StorageError(
-            f"the stable store could not save this server's ballot: {error!r}. Mend that and recover again"
+            f"failed to save the term and vote in the stable store: {error!r}. Fix the cause and recover "
+            "again"
         ) from error
 
 
 def _apply_all(
     runtime: Runtime, server_id: str, fsm: FSM, log: NodeLog, restored: SnapshotMeta | None
 ) -> None:
-    """As a start would, with the same errors for the same reasons, but here and now."""
+    """Apply the entire log on the calling thread, with the same error handling as a running server."""
     runner = FsmRunner(
         runtime,
         server_id,
@@ -248,35 +266,46 @@ def _apply_all(
         runner.apply_up_to(log.last.index)
     except FSMFailedError as failure:
         if isinstance(failure.__cause__, KeyboardInterrupt):
-            raise failure.__cause__ from None  # this is the user's own thread
+            raise failure.__cause__ from None  # this is the caller's thread, so pass the interrupt on
         raise
 
 
 def read_peers_json(path: str | os.PathLike[str], *, transport: Transport | None = None) -> Configuration:
-    """The configuration in a file of the oldest form: ``["10.0.0.1:7000", ...]``, all voters, id = address.
+    """Read a configuration from a legacy peers.json file, such as ``["10.0.0.1:7000", ...]``.
 
-    ``transport``: one of your own whose addresses are not host:port; it says which are right.
+    Every server becomes a voter whose ID is its address.
+
+    Args:
+        path: The file to read.
+        transport: A transport that validates the addresses. Pass it if your addresses are not host:port.
 
     Raises:
-        ConfigError: it cannot be read, or is not that.
+        ConfigError: If the file cannot be read or its contents are invalid.
     """
     addresses = _read_json(path)
     if not isinstance(addresses, list) or not all(isinstance(address, str) for address in addresses):
-        raise ConfigError(f'{path}: not a list of addresses: write ["host:port", ...]')
+        raise ConfigError(f'{path}: expected a list of addresses, such as ["host:port", ...]')
     return _checked(path, Configuration(tuple(Server(address, address) for address in addresses)), transport)
 
 
 def read_config_json(path: str | os.PathLike[str], *, transport: Transport | None = None) -> Configuration:
-    """The configuration in a file like ``[{"id": "n1", "address": "10.0.0.1:7000", "non_voter": false}, ...]``.
+    """Read a configuration from a JSON file that lists servers.
 
-    ``transport``: as for ``read_peers_json``.
+    The file has the form ``[{"id": "n1", "address": "10.0.0.1:7000", "non_voter": false}, ...]``, in which
+    ``non_voter`` is optional.
+
+    Args:
+        path: The file to read.
+        transport: A transport that validates the addresses. Pass it if your addresses are not host:port.
 
     Raises:
-        ConfigError: it cannot be read, or is not that.
+        ConfigError: If the file cannot be read or its contents are invalid.
     """
     members = _read_json(path)
     if not isinstance(members, list):
-        raise ConfigError(f'{path}: not a list: write [{{"id": "n1", "address": "host:port"}}, ...]')
+        raise ConfigError(
+            f'{path}: expected a list of servers, such as [{{"id": "n1", "address": "host:port"}}, ...]'
+        )
     return _checked(path, Configuration(tuple(_member(path, member) for member in members)), transport)
 
 
@@ -284,24 +313,24 @@ def _member(path: str | os.PathLike[str], member: Any) -> Server:
     known = {"id": str, "address": str, "non_voter": bool}
     if not isinstance(member, dict) or not {"id", "address"} <= member.keys() <= known.keys():
         raise ConfigError(
-            f'{path}: {member!r} is no server: write {{"id": "n1", "address": "host:port", "non_voter": false}}'
+            f'{path}: expected a server such as {{"id": "n1", "address": "host:port", "non_voter": false}}, '
+            f"got {member!r}"
         )
     for name, value in member.items():
         if not isinstance(value, known[name]):
-            raise ConfigError(f"{path}: {name}={value!r} of {member!r} is not a {known[name].__name__}")
+            raise ConfigError(f"{path}: {name} must be a {known[name].__name__}, got {value!r} in {member!r}")
     suffrage = Suffrage.NONVOTER if member.get("non_voter", False) else Suffrage.VOTER
     return Server(member["id"], member["address"], suffrage)
 
 
 def _read_json(path: str | os.PathLike[str]) -> Any:
     try:
-        return json.loads(
-            Path(path).read_bytes()
-        )  # finds out by itself which Unicode it is, as Windows has several
+        # Given bytes, json detects UTF-8, UTF-16 and UTF-32, all of which Windows tools may write.
+        return json.loads(Path(path).read_bytes())
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"{path} cannot be read as JSON: {error}. Nothing has changed; check the path, and write a list as "
-            f"docs/operations/recover-from-quorum-loss.md shows it"
+            f"failed to read {path} as JSON: {error}. Nothing was changed. Check the path, and see "
+            "docs/operations/recover-from-quorum-loss.md for the format"
         ) from error
 
 
@@ -317,6 +346,6 @@ def _checked(
 
 
 def _check_in_file(address: str) -> None:
-    """Transports in memory have plain words for addresses; all else is host:port."""
+    """Validate ``address`` as host:port, unless it is a plain word, as in-memory transports use."""
     if not address.isalnum() or address.isdecimal():
         check_callable(address)

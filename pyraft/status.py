@@ -1,4 +1,4 @@
-"""One server at one moment, for people and programs that look after it."""
+"""The types that describe a server's role and status, for monitoring and administration."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .errors import NodeFailedError, WouldDeadlockError
 
 
 class RaftState(Enum):
-    """The role a server is in."""
+    """The role of a server."""
 
     FOLLOWER = "Follower"
     CANDIDATE = "Candidate"
@@ -26,19 +26,21 @@ class RaftState(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ServerInfo:
-    """A server: its id, and the address where it is reached."""
+    """The ID and address of a server."""
 
     id: str
     address: str
 
     def __await__(self) -> Generator[Any, None, ServerInfo]:
-        """Itself, so that ``await raft.wait_for_leader()`` is right whether the leader is known already or not."""
+        """Return this object, so that ``await raft.wait_for_leader()`` also works if the leader is already
+        known.
+        """
         return self
         yield
 
 
 class LeaderToCome(ServerInfo):
-    """What ``wait_for_leader`` returns in a coroutine as long as nobody is known to lead: it has to be awaited."""
+    """The awaitable that ``wait_for_leader`` returns in a coroutine if no leader is known yet."""
 
     __slots__ = ("_is_awaited", "_wait")
     _is_awaited: bool
@@ -53,9 +55,9 @@ class LeaderToCome(ServerInfo):
         return self._wait().__await__()
 
     def _refuse(self) -> NoReturn:
-        object.__setattr__(self, "_is_awaited", True)  # one complaint is enough
+        object.__setattr__(self, "_is_awaited", True)  # suppress the additional warning in __del__
         raise WouldDeadlockError(
-            "no leader is known yet, and this thread, where an asyncio loop runs, cannot wait for one: write "
+            "no leader is known yet, and this thread runs an asyncio event loop and cannot block. Use "
             "`await raft.wait_for_leader(...)`"
         )
 
@@ -68,26 +70,30 @@ class LeaderToCome(ServerInfo):
         self._refuse()
 
     def __repr__(self) -> str:
-        return "<a leader that is not known yet: await it>"
+        return "<pending leader: await this object>"
 
     def __del__(self) -> None:
         if not self._is_awaited:
             warnings.warn(
-                "wait_for_leader() was never awaited, so nobody waited", RuntimeWarning, stacklevel=2
+                "wait_for_leader() was never awaited, so it did not wait for a leader",
+                RuntimeWarning,
+                stacklevel=2,
             )
 
 
 class PeerState(Enum):
-    """How a leader replicates to a peer."""
+    """The state of the leader's replication to a peer."""
 
     PROBE = "probe"
-    """It asks where their logs agree; or the peer does not answer."""
+    """The leader is searching for the point at which their logs match, or the peer is not responding."""
     REPLICATE = "replicate"
-    """Entries stream."""
+    """The leader is streaming entries to the peer."""
     SNAPSHOT = "snapshot"
-    """A snapshot is on its way."""
+    """The leader is sending a snapshot to the peer."""
     FOREIGN = "foreign"
-    """Its log is not this cluster's, or is damaged: it takes nothing, and counts for nothing."""
+    """The peer's log is corrupt or belongs to another cluster. The peer accepts no entries and is not
+    counted.
+    """
 
     def __str__(self) -> str:
         return self.value
@@ -95,26 +101,29 @@ class PeerState(Enum):
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """One peer, as its leader sees it."""
+    """The leader's view of one peer."""
 
     id: str
     address: str
     suffrage: Suffrage | None
-    """None: it is no member (being caught up before it is added, or just removed)."""
+    """The peer's suffrage, or None if it is catching up before it is added or has just been removed."""
     state: PeerState
     match: int
-    """Highest index known to be durable there."""
+    """The highest index that is known to be durable on the peer."""
     next: int
-    """Index of the next entry to send."""
+    """The index of the next entry to send to the peer."""
     last_contact: float
-    """Seconds since the latest request was sent that it answered."""
+    """The seconds since the leader sent the most recent request to which the peer responded."""
     in_flight: int
-    """Requests with entries that it has not answered yet."""
+    """The number of requests with entries to which the peer has not yet responded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What ``Raft.status()`` returns.  Each value is exact; together they may span a moment."""
+    """The status of a server, as returned by ``Raft.status()``.
+
+    The fields are not read atomically, so they may come from slightly different moments.
+    """
 
     id: str
     address: str
@@ -123,30 +132,35 @@ class Status:
     leader_id: str | None
     leader_address: str | None
     last_contact: float | None
-    """Seconds since a leader was heard, without those in which the machine slept; 0 on a leader; None if never."""
+    """The seconds since the last contact with a leader: 0 on the leader, and None if there was none.
+
+    Time during which the machine was suspended is not counted.
+    """
     first_index: int
-    """Of the oldest entry in the log; 0 if it is empty."""
+    """The index of the oldest entry in the log, or 0 if the log is empty."""
     last_index: int
     last_term: int
     commit_index: int
     applied_index: int
     snapshot_index: int
-    """0: no snapshot yet."""
+    """The last index that the latest snapshot covers, or 0 if there is no snapshot."""
     snapshot_term: int
     configuration: Configuration
     configuration_index: int
     proposals_waiting: int
-    """Commands accepted by apply() and not yet in the log; at most Config.max_proposals."""
+    """The number of commands in the proposal queue, which is at most ``Config.max_proposals``."""
     proposals_waiting_bytes: int
     uncommitted_entries: int
-    """Entries of a leader that are not committed; from Config.max_uncommitted_entries on it takes no more commands."""
+    """The number of uncommitted entries on the leader, or 0 on other servers. See
+    ``Config.max_uncommitted_entries``.
+    """
     unapplied_entries: int
-    """Committed entries that the FSM has not applied yet."""
+    """The number of committed entries that the state machine has not yet applied."""
     peers: Mapping[str, PeerStatus]
-    """By id; empty unless it leads."""
+    """The status of each peer by ID. It is empty unless this server is the leader."""
     failure: NodeFailedError | None
-    """Why it stopped by itself."""
+    """The error that made the server stop on its own, or None if it has not failed."""
     problems: tuple[str, ...] = ()
-    """What is wrong, in plain words: who is missing, since when and why.  Empty if all is well."""
+    """Descriptions of the current problems, such as unreachable peers. It is empty if the server is healthy."""
     core: str = "source"
-    """What runs here: ``source``, or ``compiled`` to machine code (docs/reference/performance.md)."""
+    """The build of the core that is running: ``source`` or ``compiled`` (see docs/reference/performance.md)."""

@@ -1,4 +1,7 @@
-"""Where a server's clock, threads, inboxes and chance come from; transports and stores of one's own may ask it, too."""
+"""The source of a server's time, threads, inboxes and randomness.
+
+Custom transports and stores can use a ``Runtime`` too, which lets them run in the simulator.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Which core runs: Python's own, or the same source compiled to machine code.
+"""Selection between the pure Python core and the same source compiled to machine code.
 
-A compiled install has both, ``leader.py`` and beside it ``leader.*.so``, which Python takes first.
+A compiled install contains both, for example ``leader.py`` and ``leader.*.so``. By default, Python imports
+the extension module.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from types import ModuleType
 
 
 class _SourceFinder(MetaPathFinder):
-    """Finds pyraft's modules as source only."""
+    """An import finder that loads pyraft's modules from source and ignores extension modules."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -27,12 +28,12 @@ class _SourceFinder(MetaPathFinder):
 
 
 def choose_source() -> None:
-    """Let modules that are not imported yet come from their source."""
+    """Load all pyraft modules that are not yet imported from their source files."""
     sys.meta_path.insert(0, _SourceFinder())
 
 
 @cache
 def is_compiled() -> bool:
-    """Whether this process runs the compiled core."""
+    """Return whether this process runs the compiled core."""
     spec = find_spec("pyraft.log")
     return spec is not None and not str(spec.origin).endswith(".py")

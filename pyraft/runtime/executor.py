@@ -1,7 +1,7 @@
-"""Threads for a server that asks for an executor.
+"""Executors that run on daemon threads.
 
-The standard library's executor keeps the interpreter alive until its threads end.  These
-never do: a script that ends, or raises, without shutting anything down exits.
+The standard library's ``ThreadPoolExecutor`` keeps the interpreter alive until its threads finish. These
+executors do not, so a script exits even if it returns or raises without shutting down its servers.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from .threads import Inbox, Runtime, Task
 _Job = Callable[[], None]
 
 _AGAIN_SECONDS = 0.05
-"""Between two attempts to start a thread."""
+"""The delay in seconds between two attempts to start a thread."""
 
 
 class Workers(Executor):
-    """Runs jobs on threads that it makes when all others are busy and lets end when idle."""
+    """An executor that starts a daemon thread when all others are busy and lets idle threads exit."""
 
     def __init__(
         self,
@@ -31,40 +31,49 @@ class Workers(Executor):
         idle_seconds: float = 10.0,
         spawn: Callable[[str, Callable[[], None]], Task] | None = None,
     ) -> None:
-        """Start nothing yet.  ``spawn``: how threads are started, if not by ``runtime.spawn``."""
+        """Create the executor without starting a thread.
+
+        Args:
+            runtime: The source of threads, locks and time.
+            name: The prefix of the thread names.
+            limit: The maximum number of threads. Further jobs wait in a queue.
+            idle_seconds: How long an idle thread waits for a job before it exits.
+            spawn: The function that starts a thread. Defaults to ``runtime.spawn``.
+        """
         self._runtime = runtime
         self._spawn = spawn
         self._name = name
         self._limit = limit
         self._idle_seconds = idle_seconds
         self._lock = runtime.lock()
-        self._idle: list[Inbox] = []  # the last to fall idle is the first to work: the rest can end
+        self._idle: list[Inbox] = []  # used in LIFO order, so that surplus threads time out
         self._backlog: deque[_Job] = deque()
-        # In their order, and not in that of their addresses: a simulation must repeat.
+        # A dict preserves insertion order. A set would order by memory address and make simulations
+        # nondeterministic.
         self._tasks: dict[Task, None] = {}
         self._running = 0
         self._made = 0
         self._closed = False
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """See ``Executor``.
+        """Schedule ``fn(*args, **kwargs)`` and return a future for its result.
 
         Raises:
-            RuntimeError: it is shut down; or all threads are busy, and the process may have no more.
+            RuntimeError: If the executor is shut down, or a new thread is needed and cannot be started.
         """
         future: Future[Any] = Future()
         self._start(partial(_run, future, partial(fn, *args, **kwargs)))
         return future
 
     def begin(self, job: _Job) -> None:
-        """As ``submit``, for a job that never raises, and whose end nobody waits for.  Works in a simulation, too."""
+        """Schedule a job without creating a future. The job must not raise. This also works in a simulation."""
         self._start(job)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Let every thread end after its present job; what waits for one is dropped."""
+        """Let every thread exit after its current job, and drop the queued jobs."""
         self._closed = True
         if not self._made:
-            return  # a thread that is being made meanwhile ends after its job
+            return  # a thread that is being started concurrently exits after its job
         with self._lock:
             idle, self._idle = self._idle, []
             self._backlog.clear()
@@ -75,11 +84,11 @@ class Workers(Executor):
 
     @property
     def has_ended(self) -> bool:
-        """Whether no thread is left."""
+        """Whether all threads have exited."""
         return not self._tasks
 
     def join(self, timeout: float | None) -> bool:
-        """Wait, at most ``timeout`` seconds, until no thread is left; return whether that is so."""
+        """Wait up to ``timeout`` seconds for all threads to exit, and return whether they did."""
         deadline = None if timeout is None else self._runtime.now() + timeout
         for task in list(self._tasks):
             if not task.join(None if deadline is None else max(deadline - self._runtime.now(), 0.0)):
@@ -89,7 +98,7 @@ class Workers(Executor):
     def _start(self, job: _Job) -> None:
         with self._lock:
             if self._closed:
-                raise RuntimeError(f"{self._name}: closed")
+                raise RuntimeError(f"{self._name}: the executor is closed")
             inbox = self._idle.pop() if self._idle else None
             if inbox is None and self._running >= self._limit:
                 self._backlog.append(job)
@@ -114,7 +123,7 @@ class Workers(Executor):
                 self._tasks[worker.task] = None
 
     def _next_job(self, inbox: Inbox) -> _Job | None:
-        """What the thread that waits in ``inbox`` does next; None: it ends."""
+        """Wait for the next job of the thread that owns ``inbox``. Return None if the thread should exit."""
         with self._lock:
             if self._backlog:
                 return self._backlog.popleft()
@@ -131,7 +140,7 @@ class Workers(Executor):
             if inbox in self._idle:
                 self._idle.remove(inbox)
                 return True
-            # Taken off the list: either everybody ends, or a job is on its way.
+            # Another thread removed the inbox from the idle list, either to shut down or to send it a job.
             return self._closed
 
     def _ended(self, worker: _Worker) -> None:
@@ -143,9 +152,10 @@ class Workers(Executor):
 
 
 class PatientWorkers(Workers):
-    """As ``Workers``, but a job for which no thread can be started waits until one can.
+    """A ``DaemonExecutor`` that retries a job instead of raising when it cannot start a thread.
 
-    grpc's server needs that: an error of ``submit`` ends the only thread that takes its calls.
+    The gRPC server needs this, because an exception from ``submit`` kills the only thread that accepts its
+    calls.
     """
 
     def __init__(self, runtime: Runtime, name: str, limit: int) -> None:
@@ -154,10 +164,10 @@ class PatientWorkers(Workers):
         self._over = runtime.signal()
 
     def open(self) -> None:
-        """Take the thread that looks after jobs that wait; before the first of them comes.
+        """Start the thread that retries delayed jobs. Call this before submitting any job.
 
         Raises:
-            RuntimeError: there is none to be had.
+            RuntimeError: If the thread cannot be started.
         """
         super()._start(self._start_late)
 
@@ -188,7 +198,7 @@ class PatientWorkers(Workers):
 
 
 class _Worker:
-    """One thread of the pool."""
+    """One thread of a ``DaemonExecutor``."""
 
     def __init__(self, workers: Workers, inbox: Inbox) -> None:
         self._workers = workers

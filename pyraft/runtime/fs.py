@@ -1,7 +1,4 @@
-"""Files and directories that are still there after a power cut, and errors that say what failed.
-
-Is a directory on the disk of another machine?  Asked on Linux, whose mount table says so.
-"""
+"""File system helpers: durable writes, disk error messages and the detection of network file systems."""
 
 from __future__ import annotations
 
@@ -18,10 +15,10 @@ from ..errors import StorageError, StoreFullError
 
 DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
-_ROOM = "Make room on that disk, and start the server again"
-_RIGHTS = "The user of this process must be able to read and write there"
-_FILES = "Too many files are open: raise the limit (ulimit -n), or look what does not close them"
-_FAILING = "The kernel's log says whether the disk is failing; then move this server to another one"
+_ROOM = "Free up space on that disk and restart the server"
+_RIGHTS = "Give the user that runs this process read and write access to that path"
+_FILES = "Raise the limit on open files (ulimit -n), or check for a file descriptor leak"
+_FAILING = "Check the kernel log for disk errors; if the disk is failing, move this server to another disk"
 _REMEDIES = {
     errno.ENOSPC: _ROOM,
     errno.EDQUOT: _ROOM,
@@ -34,7 +31,7 @@ _REMEDIES = {
 }
 
 _HAS_NO_FULL_FLUSH = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
-"""What some file systems answer to F_FULLFSYNC: those of other machines and of other systems."""
+"""The errors with which network and non-native file systems on macOS reject F_FULLFSYNC."""
 
 _NETWORK = frozenset(
     (
@@ -76,7 +73,7 @@ _NETWORK = frozenset(
         "fuse.vmhgfs-fuse",
     )
 )
-"""Among them those of virtual machines, which are served by their host."""
+"""The network file system types, including folders that a host shares with a virtual machine."""
 
 _MOUNTS = Path("/proc/self/mountinfo")
 _ESCAPED = re.compile(r"\\([0-7]{3})")
@@ -84,7 +81,7 @@ _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 @contextmanager
 def disk_errors(failed: str) -> Iterator[None]:
-    """Turn OSError into StoreFullError or StorageError, beginning with ``failed``."""
+    """Convert an OSError into a StoreFullError or StorageError whose message starts with ``failed``."""
     try:
         yield
     except OSError as error:
@@ -93,30 +90,30 @@ def disk_errors(failed: str) -> Iterator[None]:
 
 
 def what_now(code: int | None) -> str:
-    """What somebody can do about an error of the disk, as the end of its text; empty if nobody knows."""
+    """Return advice for the errno ``code`` as a sentence to append to a message, or "" if there is none."""
     remedy = _REMEDIES.get(code or 0)
     return "" if remedy is None else f". {remedy}"
 
 
 def occupy_standard_streams() -> None:
-    """Open what is closed of the first three descriptors, as some daemons leave them, on nothing.
+    """Open /dev/null on any of the file descriptors 0, 1 and 2 that are closed, as some daemons leave them.
 
-    The next file would get the number, and with it what the system or a library writes there as an error: in the
-    middle of the data of a server.
+    Otherwise, the next file to be opened would get that descriptor, and error output from the system or a
+    library would be written into the server's data.
     """
     for number in range(3):
         try:
             os.fstat(number)
         except OSError:
-            # The lowest number is the free one.
+            # open() returns the lowest free descriptor, which is this one.
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
 
 
 def make_directory(path: Path) -> None:
-    """Make ``path`` and its parents where they are missing, durably.
+    """Durably create the directory ``path`` and any missing parents.
 
     Raises:
-        OSError: it cannot be made, or something else has the name.
+        OSError: If the directory cannot be created, or the path exists and is not a directory.
     """
     if path.is_dir():
         return
@@ -130,7 +127,7 @@ def make_directory(path: Path) -> None:
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Make ``path`` hold ``content`` or stay as it was, whatever happens meanwhile."""
+    """Atomically and durably replace the contents of ``path``. A crash leaves the old or the new contents."""
     temporary = path.with_name(path.name + ".tmp")
     with temporary.open("wb") as file:
         file.write(content)
@@ -141,11 +138,11 @@ def write_durably(path: Path, content: bytes) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in ``path`` durable: syncing a file does not do that."""
+    """Make the entries of the directory ``path`` durable, which syncing the files themselves does not do."""
     try:
         fd = os.open(path, os.O_RDONLY)
-    except PermissionError:  # one may use what is in it, and not look at it, as in many shared folders
-        if sys.platform != "linux":  # elsewhere this may return before all is on the disk
+    except PermissionError:  # the directory is searchable but not readable, as many shared directories are
+        if sys.platform != "linux":  # elsewhere, sync() may return before the data is on disk
             raise
         os.sync()
         return
@@ -156,9 +153,9 @@ def sync_directory(path: Path) -> None:
 
 
 def sync_file(fd: int) -> None:
-    """Make what was written to ``fd`` survive a power cut."""
+    """Flush the data written to ``fd`` to stable storage, so that it survives a power failure."""
     full = getattr(fcntl, "F_FULLFSYNC", None)
-    if full is not None:  # a Mac, where fsync leaves it to the disk when to write
+    if full is not None:  # on macOS, fsync does not flush the drive's write cache
         try:
             fcntl.fcntl(fd, full)
             return
@@ -169,7 +166,10 @@ def sync_file(fd: int) -> None:
 
 
 def network_file_system(path: str | os.PathLike[str]) -> str | None:
-    """The kind of network file system that ``path`` is on, as "nfs4"; None for a disk of this machine, or unknown."""
+    """Return the type of the network file system that holds ``path``, such as "nfs4".
+
+    Return None if the file system is local or unknown. Detection works only on Linux.
+    """
     try:
         table = _MOUNTS.read_text(encoding="utf-8", errors="surrogateescape")
     except OSError:
@@ -179,12 +179,12 @@ def network_file_system(path: str | os.PathLike[str]) -> str | None:
 
 
 def file_system_of(path: str, table: str) -> str | None:
-    """The kind of the file system that the absolute ``path`` is on.
+    """Return the type of the file system that holds ``path``, or None if no mount matches.
 
     Args:
-        table: as in /proc/self/mountinfo, where a later mount hides an earlier one of the same place.
-
-    Source: proc_pid_mountinfo(5).
+        path: An absolute path.
+        table: The contents of /proc/self/mountinfo; see proc_pid_mountinfo(5). A later mount hides an earlier
+            one at the same mount point.
     """
     found, longest = None, -1
     for line in table.splitlines():

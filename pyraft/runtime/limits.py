@@ -1,7 +1,7 @@
-"""How much is done, or kept in memory, at once.
+"""Internal limits on batch sizes and memory use.
 
-These are no settings: every value is right, and the ones here are quick.  They are in one place so that a simulation
-can say others, and reach within seconds what happens behind them.
+These are not user settings: any value is correct, and the defaults are chosen for speed. They are kept in one
+place so that the simulator can lower them and reach the code behind each limit within seconds.
 """
 
 from __future__ import annotations
@@ -10,25 +10,25 @@ from typing import NamedTuple
 
 
 class Limits(NamedTuple):
-    """Those of one server."""
+    """The internal limits of one server."""
 
     compact_entries: int = 4096
-    """Most old entries that one step drops, so that RPCs and timers are served in between."""
+    """The maximum number of entries that one compaction step deletes, so that RPCs and timers run in between."""
 
     fsm_read_bytes: int = 1024 * 1024
-    """Most bytes of entries that the FSM thread reads at once, for a state machine that is far behind."""
+    """The maximum number of bytes that the FSM thread reads from the log at once when it is far behind."""
 
     recent_entries: int = 16_384
-    """Most entries that stay in memory after they were written, but for those of the latest write."""
+    """The maximum number of written entries to cache in memory. The latest write is always cached."""
 
     recent_bytes: int = 8 * 1024 * 1024
-    """The same in bytes."""
+    """The maximum total size in bytes of the cached entries."""
 
     chunk_entries: int = 128
-    """Neighbouring writes are kept, and forgotten, as one until they have so many."""
+    """The number of entries up to which consecutive writes are merged into a chunk that is evicted as a unit."""
 
     window_bytes: int = 8 * 1024 * 1024
-    """No further request goes out once that much is on its way to one peer."""
+    """The number of bytes in flight to one peer at which the leader stops sending further requests."""
 
     waiting_rpc_bytes: int = 64 * 1024 * 1024
-    """Most bytes of requests that wait for the main thread; then callers are told to come back."""
+    """The maximum total size of the requests that wait for the main thread. Further requests are rejected."""

@@ -1,8 +1,7 @@
-"""Is this process the one that opened something, or a child that was forked off since?
+"""Checks on the current process: whether it was forked, and whether its threading model is supported.
 
-What pyraft needs of the process that it runs in: threads of the operating system, one at a time in the interpreter.
-
-Without them nothing fails at once.  A server waits for ever or holds elections without end, and says nothing.
+pyraft needs operating system threads and the GIL. Without these checks, an unsupported environment would not
+fail immediately. The server would hang or hold elections indefinitely without reporting an error.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ _forks = 0
 _PATCHES = frozenset({"gevent", "eventlet"})
 
 _INSTEAD = (
-    "Use it where nothing is patched: with gunicorn the worker class gthread (-k gthread), elsewhere a process of its "
-    "own"
+    "Run pyraft in a process without monkey patching: with gunicorn, use the gthread worker class (-k "
+    "gthread); otherwise, use a separate process"
 )
 
 
@@ -37,7 +36,7 @@ if hasattr(os, "register_at_fork"):
 
 
 class ForkGuard:
-    """Remembers the process it was made in.  A forked child has its memory but not its threads."""
+    """A detector for use after ``fork``. A child process inherits an object's memory but not its threads."""
 
     __slots__ = ("_made_at",)
 
@@ -46,52 +45,53 @@ class ForkGuard:
 
     @property
     def is_child(self) -> bool:
-        """True in a process that was forked off after this was made."""
+        """Whether the current process was forked after this guard was created."""
         return _forks != self._made_at
 
     def check(self, what: str) -> None:
-        """Raise ForkedProcessError in a forked child."""
+        """Raise ForkedProcessError in a forked child. ``what`` names the guarded object in the message."""
         if self.is_child:
             raise ForkedProcessError(
-                f"{what} was opened before this process was forked off and belongs to its parent: "
-                f"open it in the process that uses it (multiprocessing: start method 'spawn')"
+                f"{what} was opened before this process was forked and belongs to the parent. Open it in "
+                "the process that uses it (with multiprocessing, use the start method 'spawn')"
             )
 
 
 def refuse_patched_threads() -> None:
-    """Raise ConfigError if gevent or eventlet has put its own threads in the place of Python's."""
+    """Raise ConfigError if gevent or eventlet has monkey-patched Python's threads."""
     library = replaced_by(_thread.start_new_thread, threading.Lock, queue.SimpleQueue)
     if library is not None:
         raise ConfigError(
-            f"{library} has replaced Python's threads in this process, and pyraft would hang with those. {_INSTEAD}"
+            f"{library} has replaced Python's threads in this process, which would make pyraft hang. "
+            f"{_INSTEAD}"
         )
 
 
 def refuse_patched_sockets() -> None:
-    """Raise ConfigError if gevent or eventlet has put its own sockets in the place of Python's."""
+    """Raise ConfigError if gevent or eventlet has monkey-patched Python's sockets."""
     library = replaced_by(socket.socket, select.select)
     if library is not None:
         raise ConfigError(
-            f"{library} has replaced Python's sockets in this process, and TcpTransport does not work with those. "
+            f"{library} has replaced Python's sockets in this process, which TcpTransport does not support. "
             f"{_INSTEAD}"
         )
 
 
 def replaced_by(*originals: object) -> str | None:
-    """The library that has replaced one of ``originals``, or None."""
+    """Return the name of the library that has monkey-patched any of ``originals``, or None."""
     homes = [str(getattr(one, "__module__", "")).partition(".")[0] for one in originals]
     return next((home for home in homes if home in _PATCHES), None)
 
 
 def refuse_free_threads() -> None:
-    """Raise ConfigError where several threads are in the interpreter at once.
+    """Raise ConfigError if the interpreter runs without the GIL.
 
-    Who finishes a future is settled by deleting a slot, and much else by single operations on dicts
-    and lists.  That one thread wins is proven only with the interpreter's lock.
+    pyraft resolves races with single operations on slots, dicts and lists; for example, a thread claims a
+    future by deleting a slot. Only the GIL is known to guarantee that exactly one thread wins.
     """
     has_lock = getattr(sys, "_is_gil_enabled", None)  # Python 3.13 and later
     if has_lock is not None and not has_lock():
         raise ConfigError(
-            "this Python runs without its global interpreter lock (a free-threaded build), and pyraft is not proven "
-            "there: start it with PYTHON_GIL=1 in the environment or with -X gil=1, or use an ordinary build"
+            "pyraft does not support running without the global interpreter lock (a free-threaded build). "
+            "Start Python with PYTHON_GIL=1 in the environment or with -X gil=1, or use a standard build"
         )

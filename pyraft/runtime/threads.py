@@ -1,11 +1,8 @@
-"""Where all nondeterminism comes from: clock, threads, inboxes, waiting, random numbers.
+"""The ``Runtime`` interface and its implementation on operating system threads.
 
-Production code asks the ``Runtime`` it was given and never ``threading``, ``queue``,
-``time`` or ``random`` themselves, so that the whole threaded library can run one task at
-a time under a seed and a virtual clock.  ``ThreadRuntime`` is the implementation on
-threads of the operating system.
-
-Both are in this file, which is long for that: who changes what a runtime promises sees at once how it is kept.
+A runtime is the only source of nondeterminism: clocks, threads, inboxes, waiting and random numbers. The
+library uses the runtime that it was given instead of ``threading``, ``queue``, ``time`` or ``random``. This
+lets the simulator run the same threaded code one task at a time, with a seed and a virtual clock.
 """
 
 from __future__ import annotations
@@ -30,199 +27,216 @@ from .process import ForkGuard
 from .wakeups import Lanes
 
 SLEEPLESS_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Linux' monotonic clock stands still while the machine sleeps; macOS has that one under another name."""
+"""A clock that keeps running during suspend. On Linux, CLOCK_MONOTONIC stops; on macOS, it does not."""
 
 _LOOKS_APART = 0.05
-"""Seconds between looks after the callers.  The lanes are stuck only after five times as long."""
+"""The seconds between two checks of the wakeup chains. A chain counts as stalled after five such intervals."""
 _LONGEST_WAIT = 1e9
-"""Seconds, thirty years.  The locks and queues of Python raise OverflowError for ten times as many."""
+"""The maximum timeout in seconds, about 30 years. At ten times this, locks and queues raise OverflowError."""
 
 
 def checked_timeout(timeout: object) -> float | None:
-    """The ``timeout`` that a caller gave, as something that every clock can count.
+    """Validate a caller's timeout and return it as a float that no clock overflows on. None is returned as
+    is.
 
     Raises:
-        ConfigError: it is no number of seconds.
+        ConfigError: If ``timeout`` is neither None nor a number.
     """
     if timeout is None:
         return None
-    # The plain types first: to ask the abstract one takes as long as the rest of this.
+    # List the concrete types first, because the check against Real takes as long as the rest of this
+    # function.
     if isinstance(timeout, bool) or not isinstance(timeout, (float, int, Real)) or timeout != timeout:
         raise ConfigError(
-            f"timeout={timeout!r} is not a number of seconds, so nobody could tell when it is over. Use one like 5.0, "
-            f"or None for no limit."
+            f"timeout must be a number of seconds, such as 5.0, or None for no limit, got {timeout!r}"
         )
     return float(timeout) if timeout < _LONGEST_WAIT else _LONGEST_WAIT
 
 
 class Signal(ABC):
-    """Something that happens once.  One waiter."""
+    """A one-shot event with a single waiter."""
 
     @abstractmethod
     def set(self) -> None:
-        """Let it happen.  Any thread; a second call does nothing."""
+        """Set the signal. Any thread may call this, and further calls have no effect."""
 
     @abstractmethod
     def wait(self, timeout: float | None = None) -> bool:
-        """Block until it has happened, at most ``timeout`` seconds; return whether it has."""
+        """Block until the signal is set or ``timeout`` seconds have passed, and return whether it is set."""
 
 
 class Inbox(ABC):
-    """The one place in which a thread waits: events in order of arrival, with a deadline."""
+    """A FIFO event queue with a single consumer. It is the only place where its owning thread waits."""
 
     @abstractmethod
     def put(self, event: Any) -> None:
-        """Leave ``event`` for the thread that owns the inbox.  Any thread; never blocks.
+        """Queue ``event`` for the owning thread. Any thread may call this, and it never blocks.
 
-        Once the inbox is closed, the event is disposed of instead, on the caller's thread.
+        If the inbox is closed, the event is passed to the ``dispose`` function on the calling thread.
         """
 
     @abstractmethod
     def take(self, deadline: float | None = None) -> Any:
-        """The next event; None once ``deadline`` (an instant of ``Runtime.now``) has passed.
+        """Return the next event, or None once ``deadline`` has passed. Only the owning thread may call this.
 
-        What was queued at the moment when the deadline was first found to have passed is
-        still delivered, and then None: a flood cannot starve a timer, and time that the owner
-        itself spent elsewhere does not look like silence.  Owner's thread only.
+        When the deadline is first found to have passed, the events that are queued at that moment are still
+        delivered, followed by None. A flood of events therefore cannot starve a timer, and an owner that was
+        busy elsewhere does not mistake its own delay for a lack of messages.
+
+        Args:
+            deadline: A time on the ``Runtime.now`` clock, or None to wait indefinitely.
         """
 
     @abstractmethod
     def close(self, dispose: Callable[[Any], None]) -> None:
-        """Give every event still inside, and every later one, to ``dispose`` instead.
+        """Close the inbox, and pass every queued event and every later event to ``dispose``.
 
-        Each exactly once, on the thread that finds it.
+        Each event is disposed of exactly once, on whichever thread finds it.
         """
 
 
 class Task(ABC):
-    """A running thread."""
+    """A handle to a thread that a runtime started."""
 
     name: str
 
     @abstractmethod
     def join(self, timeout: float | None = None) -> bool:
-        """Block until the thread has ended, at most ``timeout`` seconds; return whether it has."""
+        """Block until the thread exits or ``timeout`` seconds have passed, and return whether it has exited."""
 
     @abstractmethod
     def stack(self) -> str:
-        """Where the thread is now, as text; empty once it has ended."""
+        """Return the thread's current stack trace, or an empty string if it has exited."""
 
 
 class Runtime(ABC):
-    """The world outside, as one server sees it.
+    """A server's interface to clocks, threads and randomness.
 
     Attributes:
-        limits: how much the server does at once.
+        limits: The server's internal limits on batch sizes and memory use.
     """
 
     limits = Limits()
 
     @abstractmethod
     def now(self) -> float:
-        """Seconds on a clock that never jumps.  Only differences mean something."""
+        """Return the time in seconds on a monotonic clock. Only differences between values are meaningful."""
 
     def deadline(self, timeout: float | None) -> float | None:
-        """The instant ``timeout`` seconds from now; None, for no limit, stays None.
+        """Return the time ``timeout`` seconds from now, or None if ``timeout`` is None.
 
         Raises:
-            ConfigError: ``timeout`` is no number of seconds.
+            ConfigError: If ``timeout`` is neither None nor a number.
         """
         seconds = checked_timeout(timeout)
         return None if seconds is None else self.now() + seconds
 
     def through_sleep(self) -> float:
-        """As ``now``, on a clock that goes on while the machine sleeps; comparable with itself only."""
+        """Return the time on a monotonic clock that keeps running during suspend. Do not compare it with
+        ``now``.
+        """
         return self.now()
 
     def measured(self) -> float:
-        """As ``now``, for figures that people look at and nothing is decided by."""
+        """Return the time on the monotonic clock for metrics. No decision may depend on this clock."""
         return self.now()
 
     @abstractmethod
     def wall_time_ns(self) -> int:
-        """Nanoseconds since the Unix epoch.  For information only: clocks jump."""
+        """Return the nanoseconds since the Unix epoch. Use it for information only, because this clock can
+        jump.
+        """
 
     @abstractmethod
     def random(self, stream: str) -> random.Random:
-        """Random numbers for one purpose; equal names under one seed give equal numbers."""
+        """Return a random number generator for the purpose that ``stream`` names.
+
+        In a simulation, the same name and seed produce the same numbers.
+        """
 
     @abstractmethod
     def spawn(self, name: str, run: Callable[[], None]) -> Task:
-        """Start a thread of pyraft's own.  It never keeps the interpreter alive."""
+        """Start a pyraft thread that calls ``run``. The thread does not keep the interpreter alive."""
 
     def spawn_for_program(self, name: str, run: Callable[[], None]) -> Task:
-        """As ``spawn``, for code of the user's that may wait for pyraft: nothing of pyraft waits for that thread."""
+        """Start a thread like ``spawn``, for application code that may block on pyraft.
+
+        Blocking is allowed there because no pyraft operation depends on that thread.
+        """
         return self.spawn(name, run)
 
     @abstractmethod
     def inbox(self, name: str) -> Inbox:
-        """A new inbox; ``name`` is for people who read a trace."""
+        """Create an inbox. ``name`` identifies it in traces."""
 
     @abstractmethod
     def signal(self) -> Signal:
-        """A new signal."""
+        """Create a signal."""
 
     def caller_signal(self, is_command: bool = False) -> Signal:
-        """A new signal for a thread of the user's, of which there may be thousands.
+        """Create a signal for an application thread, of which thousands may be waiting at once.
 
-        ``is_command``: it waits for the answer to a command, after which another may follow.
+        Args:
+            is_command: Whether the thread waits for the result of a command, and so may submit another one
+                next.
         """
         return self.signal()
 
     def after_callers(self, call: Callable[[], None]) -> bool:
-        """Have ``call`` made once nobody is on the way who waited for a command that is done.
+        """Schedule ``call`` to run once all callers whose commands have completed have been woken.
 
-        It must not block.  An earlier one that was not made yet may be forgotten, and this one if a
-        thread is held up, so that nothing may depend on it.
+        This is a best-effort hint that correctness must not depend on. The callback may be replaced by a
+        later one, or dropped if a thread stalls. It must not block.
 
         Returns:
-            False if nobody is on the way, or the runtime does not know: it is not made.
+            False if no callers are being woken or the runtime does not track them. In that case, ``call`` is
+            not run.
         """
         return False
 
     def hurry_callers(self) -> None:  # noqa: B027  (optional)
-        """Those on the way since ``after_callers`` have taken long for as many as they are."""
+        """Wake more callers at a time, because waking them has been slow since ``after_callers`` was called."""
 
     def look_after_callers(self) -> None:  # noqa: B027  (optional)
-        """See to it that all who are to be woken will be.  One pyraft thread calls it, often."""
+        """Restart the waking of callers if it has stalled. One pyraft thread calls this frequently."""
 
     def release_callers(self) -> None:  # noqa: B027  (optional)
-        """Nobody looks after the callers any more."""
+        """Prepare for shutdown, after which ``look_after_callers`` is no longer called."""
 
     @abstractmethod
     def lock(self) -> AbstractContextManager[Any]:
-        """A new lock, to be held for a few instructions and never across a wait."""
+        """Create a lock. Hold it only for a few instructions, and never while waiting."""
 
     def disk_room(self, directory: str) -> tuple[int, int] | None:
-        """Bytes that are free on the disk of ``directory``, and all that it has; None if nobody knows."""
+        """Return the free and total bytes of the file system that holds ``directory``, or None if unknown."""
         return None
 
     def on_own_thread(self) -> bool:
-        """Whether the current thread is one that ``spawn`` started."""
+        """Return whether the current thread was started by a runtime."""
         return self.must_not_wait() is not None
 
     def is_forked(self) -> bool:
-        """Whether this process was forked off, so that no thread here finishes anything."""
+        """Return whether this process is a forked child, in which the runtime's threads do not exist."""
         return False
 
     def runs_loop(self) -> bool:
-        """Whether an asyncio loop is running on the current thread."""
+        """Return whether an asyncio event loop is running on the current thread."""
         return False
 
     @abstractmethod
     def must_not_wait(self) -> str | None:
-        """Why the current thread must not block on pyraft, or None if it may.
+        """Return the reason why the current thread must not block on pyraft, or None if it may block.
 
-        It must not on pyraft's own threads (what it waits for may need that very thread) and
-        not where an asyncio loop is running.
+        Blocking is forbidden on pyraft's own threads, because the awaited operation may need that same
+        thread, and on a thread that runs an asyncio event loop.
         """
 
 
 class NotifyChannel:
-    """A mark in front of an inbox: capacity one, dropped if it is set already.
+    """A coalescing notification in front of an inbox, like a Go channel with a capacity of one.
 
-    A poke says "there is news, look at the shared state".  The consumer clears the mark
-    *before* it reads that state and then reads until caught up; it never counts pokes.
+    A notification means only that some shared state has changed. The consumer must clear the flag *before* it
+    reads that state, and then read until it has caught up. It must not count notifications.
     """
 
     __slots__ = ("_event", "_inbox", "is_marked")
@@ -233,27 +247,30 @@ class NotifyChannel:
         self.is_marked = False
 
     def poke(self) -> None:
-        """Mark that there is news.  Any thread; call it after the shared state has changed."""
+        """Notify the consumer unless a notification is pending. Any thread may call this after changing the
+        state.
+        """
         if self.is_marked:
-            return  # whoever clears the mark later reads the state later still
+            return  # the consumer has yet to clear the flag, and reads the state after that
         self.is_marked = True
         try:
             self._inbox.put(self._event)
-        except BaseException:  # a KeyboardInterrupt: with the mark left, all later news would be missed
+        # If a KeyboardInterrupt left the flag set, all later notifications would be lost.
+        except BaseException:
             self.is_marked = False
             raise
 
     def insist(self) -> None:
-        """Send the event though it is marked: to a consumer that leaves the mark set while it waits."""
+        """Send the event even if the flag is set, for a consumer that leaves the flag set while it waits."""
         self._inbox.put(self._event)
 
     def clear(self) -> None:
-        """Take the mark away.  The consumer calls it before it reads the shared state."""
+        """Clear the pending flag. The consumer calls this before it reads the shared state."""
         self.is_marked = False
 
 
 class ThreadSignal(Signal):
-    """A signal on a raw lock: the cheapest thing that one thread can wait for."""
+    """A signal based on a raw lock, which is the cheapest primitive that a thread can wait on."""
 
     __slots__ = ("_happened", "_lock")
 
@@ -268,7 +285,7 @@ class ThreadSignal(Signal):
             try:
                 self._lock.release()
             except RuntimeError:
-                pass  # two threads set it at once; the other one released
+                pass  # another thread set the signal concurrently and released the lock
 
     def wait(self, timeout: float | None = None) -> bool:
         if self._happened:
@@ -279,11 +296,11 @@ class ThreadSignal(Signal):
 
 
 class CallerSignal(Signal):
-    """A signal whose waiter is woken when it is its turn among all that wait for this server."""
+    """A signal that wakes its waiter through a ``WakeupChain``, to avoid a thundering herd."""
 
     __slots__ = ("_asleep", "_happened", "_lanes", "_lock")
 
-    LOOKS_EVERY = 5.0  # seconds, about; whatever became of the lanes
+    LOOKS_EVERY = 5.0  # approximate seconds between checks, in case the chain has stalled
 
     def __init__(self, lanes: Lanes) -> None:
         self._lanes = lanes
@@ -297,9 +314,11 @@ class CallerSignal(Signal):
             self._lanes.wake(self)
 
     def wake(self) -> bool:
-        """For the lanes: end the wait if there is one."""
+        """Wake the waiter if it is still waiting, and return whether it was. The ``WakeupChain`` calls this."""
         try:
-            del self._asleep  # the claim: of us and the waiter, who may be leaving, exactly one gets it
+            # Deleting the slot is an atomic claim. Either this thread or the waiter, which may be leaving,
+            # wins it.
+            del self._asleep
         except AttributeError:
             return False
         self._lock.release()
@@ -308,10 +327,12 @@ class CallerSignal(Signal):
     def wait(self, timeout: float | None = None) -> bool:
         do_lanes_stand = False
         try:
-            self._asleep = True  # first: who sets it finds us asleep, or we find that it has happened
+            # Publish this before checking the signal, so that either the setter sees the waiter or the waiter
+            # sees the signal.
+            self._asleep = True
             if not self._happened:
                 do_lanes_stand = self._sleep(timeout)
-        finally:  # also when a KeyboardInterrupt ends the wait
+        finally:  # also runs when a KeyboardInterrupt ends the wait
             try:
                 del self._asleep
             except AttributeError:
@@ -322,11 +343,13 @@ class CallerSignal(Signal):
         return self._happened
 
     def _sleep(self, timeout: float | None) -> bool:
-        """Return whether it has happened, and nobody at all was woken for a long time."""
+        """Wait for the wakeup. Return True if the signal is set but the chain has stalled, and False
+        otherwise.
+        """
         deadline = inf if timeout is None else time.monotonic() + timeout
         while True:
             left = deadline - time.monotonic()
-            # Not all at the same time, where a crowd began together.
+            # Add jitter, so that threads that started waiting together do not all check at once.
             look = self.LOOKS_EVERY * (0.8 + 0.4 * random.random())
             moved = self._lanes.moved
             if self._lock.acquire(timeout=min(max(left, 0.0), look)) or left <= look:
@@ -336,20 +359,20 @@ class CallerSignal(Signal):
 
 
 class ThreadInbox(Inbox):
-    """An inbox on ``queue.SimpleQueue``, which costs 0.05 µs a hand-over and is atomic."""
+    """An inbox based on ``queue.SimpleQueue``, whose operations are atomic and take about 0.05 µs."""
 
     __slots__ = ("_dispose", "_overdue", "_overdue_left", "_queue")
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[Any] = SimpleQueue()
         self._dispose: Callable[[Any], None] | None = None
-        self._overdue: float | None = None  # the deadline found to have passed
-        self._overdue_left = 0  # what is still delivered before None says so
+        self._overdue: float | None = None  # the deadline that was found to have passed
+        self._overdue_left = 0  # the number of events to deliver before returning None
 
     def put(self, event: Any) -> None:
         self._queue.put(event)
-        # Put first, look second: close() sets the flag first and drains second, so one of
-        # the two finds the event.
+        # Put the event before checking the flag. close() sets the flag before it drains the queue, so at
+        # least one of the two threads finds the event.
         if self._dispose is not None:
             self._drain(self._dispose)
 
@@ -368,7 +391,7 @@ class ThreadInbox(Inbox):
             self._overdue_left -= 1
             try:
                 return self._queue.get_nowait()
-            except Empty:  # closed meanwhile by another thread
+            except Empty:  # another thread closed and drained the inbox
                 self._overdue_left = 0
         self._overdue = None
         return None
@@ -390,7 +413,7 @@ _current = threading.local()
 
 
 class ThreadTask(Task):
-    """A daemon thread."""
+    """A task that runs on a daemon thread."""
 
     def __init__(self, name: str, run: Callable[[], None], may_wait: bool = False) -> None:
         self.name = name
@@ -414,18 +437,17 @@ class ThreadTask(Task):
 
 
 class ThreadRuntime(Runtime):
-    """Threads of the operating system, the real clock, real randomness."""
+    """The default runtime, which uses operating system threads, real clocks and unseeded randomness."""
 
     def __init__(self) -> None:
         self._fork_guard = ForkGuard()
         self._lanes = Lanes()
-        # One by one: a second thread that is awake finds the interpreter taken and sleeps again, which
-        # costs both.  Apart from the others, who bring no commands that a leader could wait for.
+        # Wake the callers of commands one at a time, because a second thread would only contend for the GIL,
+        # which slows both. They have their own chain because the leader may delay a batch for their next
+        # commands, whereas other callers submit none.
         self._command_lanes = Lanes(1)
         self._look_at = 0.0
-        self._main_ident = (
-            threading.main_thread().ident
-        )  # of this process: in another one nothing here is of use
+        self._main_ident = threading.main_thread().ident
         self.measured = self.now  # type: ignore[method-assign]  # without a call in between
 
     def now(self) -> float:
@@ -453,8 +475,9 @@ class ThreadRuntime(Runtime):
         return ThreadSignal()
 
     def caller_signal(self, is_command: bool = False) -> Signal:
-        # Only the main thread runs signal handlers, which may wait inside a wait and so keep a lane,
-        # and only to it a KeyboardInterrupt comes, perhaps with the next one's wake-up in its hands.
+        # The main thread stays out of the chains. It runs signal handlers, which could wait inside a wait and
+        # so hold up a lane. It also receives KeyboardInterrupt, possibly while it is responsible for waking
+        # the next thread.
         if threading.get_ident() == self._main_ident:
             return ThreadSignal()
         return CallerSignal(self._command_lanes if is_command else self._lanes)
@@ -482,7 +505,7 @@ class ThreadRuntime(Runtime):
     def disk_room(self, directory: str) -> tuple[int, int] | None:
         try:
             disk = os.statvfs(directory)
-        except (OSError, AttributeError):  # gone, or a system that has no such call
+        except (OSError, AttributeError):  # the directory is gone, or the platform has no statvfs
             return None
         return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
@@ -494,18 +517,19 @@ class ThreadRuntime(Runtime):
 
     def must_not_wait(self) -> str | None:
         if self._fork_guard.is_child:
-            return "this is a forked child, and the server's threads stayed in its parent"
+            return "this is a forked child and the server's threads run only in the parent"
         if getattr(_current, "is_ours", False) and not _current.may_wait:
             return f"this is pyraft's own thread {threading.current_thread().name}"
         return "an asyncio loop is running on this thread" if self.runs_loop() else None
 
     def runs_loop(self) -> bool:
-        # Without it nobody can run one, and importing it takes longer than the rest of pyraft.  The usual function
-        # raises where there is none, which is dear for every caller who waits.
+        # No loop can be running unless asyncio is already imported, and importing it takes longer than
+        # importing pyraft. The public get_running_loop() raises if there is no loop, which would slow down
+        # every wait.
         running = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
         return running is not None and running() is not None
 
 
 def new_condition() -> threading.Condition:
-    """A condition for waiters of the standard library, which know nothing of a Runtime."""
+    """Create a condition for ``concurrent.futures`` waiters, which do not use a ``Runtime``."""
     return threading.Condition()

@@ -1,6 +1,7 @@
-"""Let callers' threads and coroutines wait until something that a pyraft thread publishes has come true.
+"""Primitives that let application threads and coroutines wait for a pyraft thread.
 
-Wakes coroutines that wait for something that a thread does.
+``Waiters`` waits until a condition on shared state becomes true. ``LoopWaiter`` and ``LoopWaker`` resume the
+coroutines that await a future.
 """
 
 from __future__ import annotations
@@ -20,43 +21,46 @@ if TYPE_CHECKING:
 
 class _Waiter(Protocol):
     def set(self) -> None:
-        """There is news.  On the publisher's thread: it never blocks."""
+        """Wake the waiter. This runs on the publisher's thread and must not block."""
 
 
 class Waiters:
-    """Threads that wait for news of one thing.  Costs its publisher a look at an empty list."""
+    """The threads and coroutines that wait for a piece of shared state to change.
+
+    If there are no waiters, a notification costs only a check of an empty list.
+    """
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self.signals: list[_Waiter] = []  # of those who wait; empty = nobody to notify
+        self.signals: list[_Waiter] = []  # one for each current waiter
 
     def notify(self) -> None:
-        """There is news: everybody who waits looks again.  Call it after publishing."""
-        # Oldest first, and only those who wait now: one who looks and waits again must not
-        # keep the publisher here.
+        """Wake all current waiters so that they recheck their conditions. Call this after changing the state."""
+        # Wake only the current waiters, oldest first. Otherwise a thread that rechecks and waits again could
+        # keep the publisher in this loop.
         for _ in range(len(self.signals)):
             try:
                 self.signals.pop(0).set()
             except IndexError:
-                return  # another thread notified as well
+                return  # another thread is notifying concurrently
 
     def wait_until(self, holds: Callable[[], bool], timeout: float | None) -> bool:
-        """Block until ``holds()``, at most ``timeout`` seconds; return whether it does.
+        """Block until ``holds()`` is true or ``timeout`` seconds have passed, and return whether it is true.
 
         Raises:
-            ConfigError: ``timeout`` is no number of seconds.
-            WouldDeadlockError: called on a pyraft thread or where an asyncio loop runs.
+            ConfigError: If ``timeout`` is neither None nor a number.
+            WouldDeadlockError: If the call would block a pyraft thread or an asyncio event loop.
         """
         deadline = self._runtime.deadline(timeout)
         while not holds():
             reason = self._runtime.must_not_wait()
             if reason is not None:
                 raise WouldDeadlockError(
-                    f"waiting here could block what is waited for, because {reason}: use another thread"
+                    f"waiting here could deadlock, because {reason}. Wait on another thread"
                 )
             signal = self._runtime.signal()
             self.signals.append(signal)
-            if holds():  # it came true between the look and the append
+            if holds():  # it may have become true between the first check and the append
                 return True
             left = None if deadline is None else deadline - self._runtime.now()
             if (left is not None and left <= 0) or not signal.wait(left):
@@ -65,7 +69,7 @@ class Waiters:
         return True
 
     async def until(self, holds: Callable[[], bool], timeout: float | None) -> bool:
-        """As ``wait_until``, in a coroutine: its loop goes on meanwhile."""
+        """Wait like ``wait_until``, but in a coroutine and without blocking the event loop."""
         import asyncio
 
         loop = asyncio.get_running_loop()
@@ -74,7 +78,7 @@ class Waiters:
             news = _LoopNews(loop)
             self.signals.append(news)
             try:
-                if holds():  # as above
+                if holds():  # it may have become true between the first check and the append
                     return True
                 async with asyncio.timeout_at(deadline):
                     await news.came
@@ -92,7 +96,7 @@ class Waiters:
 
 
 class _LoopNews:
-    """Wakes one coroutine."""
+    """A one-shot signal that wakes a coroutine from another thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -102,18 +106,18 @@ class _LoopNews:
         try:
             self._loop.call_soon_threadsafe(self._wake)
         except RuntimeError:
-            pass  # the loop was closed meanwhile, and whoever waited with it
+            pass  # the loop has been closed, so the waiter is gone
 
     def _wake(self) -> None:
-        if not self.came.done():  # the wait may have been cancelled
+        if not self.came.done():  # the wait may have been canceled
             self.came.set_result(None)
 
 
 class Nap:
-    """What a task waits for: a future as asyncio expects one, which runs its task at once when it is woken.
+    """A minimal asyncio future that resumes its task directly when it is woken.
 
-    One of asyncio's own goes through the loop again for each task.  It is used once, by one task, and but for ``end``
-    in its loop's thread only.
+    An ``asyncio.Future`` would schedule a separate loop callback for each task. An instance is used once, by
+    one task. All methods except ``wake_soon`` must be called on the loop's thread.
     """
 
     __slots__ = (
@@ -130,23 +134,23 @@ class Nap:
     def __init__(self, loop: asyncio.AbstractEventLoop, alarm: Alarm) -> None:
         self._loop = loop
         self._alarm = alarm
-        self._asyncio_future_blocking = True  # the mark of a future; a task that waits for it takes it off
+        self._asyncio_future_blocking = True  # marks an asyncio future; the awaiting task resets it
         self._callback: Callable[[Nap], object] | None = None
         self._error: BaseException | None = None
         self._is_over = False
 
     def end(self) -> None:
-        """Let the task go on soon.  Any thread."""
+        """Schedule the task to resume. Any thread may call this."""
         self._alarm.ring(self)
 
     def wake(self) -> None:
-        """Run the task until it waits again, unless it was cancelled meanwhile."""
+        """Run the task until it next suspends, unless it has been canceled."""
         if not self._is_over:
             self._is_over = True
             if self._callback is not None:
                 self._context.run(self._callback, self)
 
-    # -- what a task asks of it --------------------------------------------------------------
+    # The part of the asyncio future protocol that a task uses
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self._loop
@@ -155,10 +159,10 @@ class Nap:
         self._callback, self._context = callback, context
 
     def cancel(self, msg: Any = None) -> bool:
-        """Let the task go on with a CancelledError; return False if it is awake already."""
+        """Resume the task with a CancelledError. Return False if it has already been woken or canceled."""
         if self._is_over:
             return False
-        from asyncio import CancelledError  # late, for programs without coroutines
+        from asyncio import CancelledError  # imported lazily for applications that do not use asyncio
 
         self._is_over = True
         self._error = CancelledError() if msg is None else CancelledError(msg)
@@ -172,19 +176,20 @@ class Nap:
 
 
 class Alarm:
-    """Wakes the coroutines of one loop: with one call into it for all that are done by then.
+    """A waker that resumes all ready coroutines of an event loop with a single call into that loop.
 
-    A call costs a system call and the interpreter's lock, and a batch finishes many futures.
+    Each such call costs a system call and a GIL handoff, and one batch of commits completes many futures.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.loop = weakref.ref(loop)  # the loop is the key under which this is kept
+        self.loop = weakref.ref(loop)  # weak, because the loop is this object's key in a WeakKeyDictionary
         self._done: deque[Nap] = deque()
-        self._is_coming = False  # a call that will look at everything that is there by then
+        self._is_coming = False  # whether a call to ``_wake_all`` is scheduled
 
     def ring(self, nap: Nap) -> None:
-        """Any thread."""
-        self._done.append(nap)  # first: whoever clears the mark looks after that
+        """Queue a waiter to be woken on the loop's thread. Any thread may call this."""
+        # Append before checking the flag, because ``_wake_all`` clears the flag before it reads the queue.
+        self._done.append(nap)
         if self._is_coming:
             return
         self._is_coming = True
@@ -192,23 +197,26 @@ class Alarm:
             loop = self.loop()
             if loop is not None:
                 loop.call_soon_threadsafe(self._wake_all)
-        except RuntimeError:  # the loop was closed meanwhile, and whoever waited with it
-            self._is_coming = False  # first: what comes from here on finds that out, and is dropped, too
-            self._done.clear()  # they refer to the loop, which would be kept for ever
-        except BaseException:  # a KeyboardInterrupt: with the mark left, nobody would be woken any more
+        except RuntimeError:  # the loop has been closed, so its waiters are gone
+            # Clear the flag first, so that waiters that are queued from now on also reach this branch and are
+            # dropped.
+            self._is_coming = False
+            self._done.clear()  # the waiters refer to the loop and would keep it alive
+        # If a KeyboardInterrupt left the flag set, no waiter would ever be woken again.
+        except BaseException:
             self._is_coming = False
             raise
 
     def _wake_all(self) -> None:
-        """In the loop."""
-        self._is_coming = False  # first: what comes from here on calls again
+        """Resume the queued waiters. This runs on the loop's thread."""
+        self._is_coming = False  # clear first, so that a waiter that is queued later schedules a new call
         left = len(self._done)
         try:
             while left:
                 left -= 1
                 self._done.popleft().wake()
         finally:
-            if left:  # a KeyboardInterrupt in a task ends the loop, which may be run again
+            if left:  # a KeyboardInterrupt in a task stopped the loop, which may be run again
                 self._wake_rest()
 
     def _wake_rest(self) -> None:
@@ -219,19 +227,21 @@ class Alarm:
 
 
 _alarms: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Alarm] = weakref.WeakKeyDictionary()
-_latest: Alarm | None = None  # nearly always there is one loop, and the dictionary costs a microsecond
-_running_loop: Callable[[], asyncio.AbstractEventLoop] | None = None  # asyncio's own, once somebody needs it
+# Most processes have a single loop, and this cache saves a dictionary lookup of about a microsecond.
+_latest: Alarm | None = None
+# asyncio.get_running_loop, imported on first use.
+_running_loop: Callable[[], asyncio.AbstractEventLoop] | None = None
 
 
 def nap() -> Nap:
-    """For the task that is running here.
+    """Create a waiter for the current task.
 
     Raises:
-        RuntimeError: no loop is running here.
+        RuntimeError: If no event loop is running on this thread.
     """
     global _running_loop
     if _running_loop is None:
-        import asyncio  # late, for programs without coroutines
+        import asyncio  # imported lazily for applications that do not use asyncio
 
         _running_loop = asyncio.get_running_loop
     loop = _running_loop()
@@ -242,7 +252,7 @@ def nap() -> Nap:
 
 
 def alarm_of(loop: asyncio.AbstractEventLoop) -> Alarm:
-    """The one that all who wait in ``loop`` share."""
+    """Return the waker that all waiters in ``loop`` share."""
     global _latest
     alarm = _alarms.get(loop)
     if alarm is None:

@@ -1,14 +1,17 @@
-"""Wakes a crowd of waiting threads a few at a time: each that wakes lets the next one go.
+"""Chained wakeups, which avoid a thundering herd: each thread that wakes up wakes the next one.
 
-The interpreter runs one thread at a time.  A batch of commits has an answer for hundreds of
-threads, and if all were woken at once all would stand in line for the interpreter, pyraft's own
-threads behind them: with 4,096 callers a leader waited so long that it lost its office.
+One batch of commits can complete the futures of hundreds of threads. If they all woke at once, pyraft's own
+threads would have to queue behind them for the GIL. With 4,096 callers, that delay is long enough for the
+leader to lose leadership. A chain therefore has a fixed number of lanes, each of which lets one thread wake
+up at a time.
 
-Every step that decides is a single atomic operation of CPython with its lock, and of two threads
-each publishes first and looks second.  What is raised into a thread from outside, in ``go_on``, can
-cost a lane and the next one's wake-up.  So the main thread, which runs signal handlers and gets
-KeyboardInterrupts, is in no lane; and nothing depends on them: a pyraft thread looks after the lanes
-(``look``), and so does now and then who waits (see runtime.CallerSignal).
+The implementation takes no locks. Every deciding step is a single operation that is atomic under the GIL, and
+each thread publishes its own change before it checks for the other thread's.
+
+An asynchronous exception in ``WakeupChain.wake_next`` can lose a lane and the next thread's wakeup. For that
+reason the main thread, which runs signal handlers and receives KeyboardInterrupt, never joins a chain. Lost
+lanes are also recovered: a pyraft thread calls ``WakeupChain.poll`` frequently, and each ``CallerSignal``
+occasionally checks for itself.
 """
 
 from __future__ import annotations
@@ -18,28 +21,28 @@ from collections.abc import Callable
 from typing import Protocol
 
 WIDTH = 64
-"""Lanes, which is how many threads are on their way to the interpreter at a time.
+"""The default number of lanes, which is the number of woken threads that may wait for the GIL at once.
 
-Fewer leave it idle while one wakes (8 carried 7 % less with 256 callers than no lanes at all);
-with more of them pyraft's own threads wait longer.
+Too few lanes leave the interpreter idle while a thread wakes up: with 256 callers, 8 lanes gave 7% less
+throughput than no limit. More lanes make pyraft's own threads wait longer.
 """
 
-_STAYS_WIDE_FOR = 2_000  # who leave the line
+_STAYS_WIDE_FOR = 2_000  # wakeups
 _STUCK_AFTER = 0.25  # seconds
 
 
 class Sleeper(Protocol):
-    """Somebody who waits."""
+    """A thread that waits to be woken."""
 
     def wake(self) -> bool:
-        """Wake it if it still sleeps; return whether it does and so will call ``Lanes.go_on``."""
+        """Wake the thread if it is still waiting, and return whether it was and so will call ``wake_next``."""
 
 
 class Lanes:
-    """Who is to be woken, in order of arrival.  Any thread may call it; nothing blocks.
+    """A FIFO queue of threads to wake, a few at a time. Any thread may call its methods, and none blocks.
 
     Attributes:
-        moved: how often about somebody left the line.
+        moved: The approximate number of waiters that have left the queue.
     """
 
     __slots__ = (
@@ -55,29 +58,30 @@ class Lanes:
     )
 
     def __init__(self, width: int = WIDTH) -> None:
-        """``width``: the usual number of lanes; ``hurry`` may make it ``WIDTH`` for a while."""
+        """Create a chain with ``width`` lanes. ``hurry`` temporarily raises that number to ``WIDTH``."""
         self._sleepers: deque[Sleeper] = deque()
         self._usual_width = self._width = width
         self._free: deque[None] = deque([None] * width)
-        self._narrow_at = 0.0  # what ``moved`` must be for the usual width
+        self._narrow_at = 0.0  # the value of ``moved`` at which the usual width is restored
         self._then: deque[Callable[[], None]] = deque(maxlen=1)
         self._moved_at_look = 0
         self._still_since = 0.0
         self.moved = 0
 
     def wake(self, sleeper: Sleeper) -> None:
-        """Let ``sleeper`` be woken, now or when those before it have been."""
-        self._sleepers.append(sleeper)  # first: whoever frees a lane looks after that
+        """Wake a waiter now if a lane is free, or else after the waiters that are ahead of it."""
+        # Append before trying to take a lane, because a thread that frees a lane checks the queue afterward.
+        self._sleepers.append(sleeper)
         if self._take_lane():
             self.go_on()
 
     def go_on(self) -> None:
-        """Wake the next one, who gets this lane, or free the lane.  Called once by everybody who was woken."""
+        """Pass the current lane to the next waiter, or free it. Every woken thread calls this once."""
         while True:
             try:
                 sleeper = self._sleepers.popleft()
             except IndexError:
-                if len(self._free) < self._width:  # after mend() there may be more than so many lanes
+                if len(self._free) < self._width:  # ``reset_lanes`` may have created surplus lanes
                     self._free.append(None)
                 if not self._sleepers:
                     self._tell()
@@ -90,33 +94,40 @@ class Lanes:
                 return
 
     def then(self, call: Callable[[], None]) -> bool:
-        """Have ``call`` made once the line is empty; False if it is not worth waiting for, and it is not made.
+        """Schedule ``call`` to run once the queue is empty, replacing any earlier callback.
 
-        That is if nobody is on the way, or whoever is comes slowly, after ``hurry``.
-        It replaces an earlier one.  Who was woken and finds the line empty makes it, on its own
-        thread: with one lane, the last.  With a lane that was lost, perhaps nobody does.
+        The callback runs on the woken thread that finds the queue empty, which is the last thread if there is
+        only one lane. It may never run if a lane is lost.
+
+        Returns:
+            False if waiting is not worthwhile, because no thread is being woken or the chain was widened by
+            ``hurry``. In that case, ``call`` is not run.
         """
         if self._width > self._usual_width:
             return False
-        self._then.append(call)  # first: who frees a lane looks after that
+        # Append before checking the lanes, because a thread that frees a lane checks for a callback
+        # afterward.
+        self._then.append(call)
         if self._is_somebody_on_the_way():
             return True
         try:
             self._then.pop()
         except IndexError:
-            return True  # the last one came meanwhile, and makes it
+            return True  # the last thread has taken the callback in the meantime and runs it
         return False
 
     def hurry(self) -> None:
-        """The line has been slow since ``then``: wake more at a time for a while."""
+        """Temporarily wake more threads at a time, because the queue is draining slowly."""
         self._widen(self.moved + _STAYS_WIDE_FOR)
 
     def open(self) -> None:
-        """Wake ``WIDTH`` at a time from now on: whoever looks after the lanes is about to end."""
+        """Permanently wake ``WIDTH`` threads at a time, because the thread that calls ``poll`` is about to
+        exit.
+        """
         self._widen(float("inf"))
 
     def look(self, now: float) -> None:
-        """Mend the lanes if nobody has gone on for a while.  One thread calls it, often."""
+        """Reset the lanes if the chain has made no progress for a while. One thread calls this frequently."""
         if self.moved != self._moved_at_look or not self._is_somebody_on_the_way():
             self._moved_at_look, self._still_since = self.moved, now
         elif now - self._still_since >= _STUCK_AFTER:
@@ -124,7 +135,7 @@ class Lanes:
             self.mend()
 
     def mend(self) -> None:
-        """Nobody goes on: free all lanes, whose threads are gone or held up, and go on."""
+        """Free all lanes, including those held by stalled or dead threads, and resume waking."""
         for _ in range(self._width - len(self._free)):
             self._free.append(None)
         for _ in range(self._width):
@@ -140,7 +151,7 @@ class Lanes:
         return bool(self._sleepers) or len(self._free) < self._width
 
     def _tell(self) -> None:
-        """The line is empty."""
+        """Handle an empty queue: restore the usual width if that is due, and run the scheduled callback."""
         if self.moved >= self._narrow_at:
             self._width = self._usual_width
         try:
