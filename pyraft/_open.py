@@ -78,15 +78,15 @@ def open_parts(
         _check_own_address(first_members, id, transport)
         if snapshot_store is None:
             snapshot_store = FileSnapshotStore(path, RETAIN if retain is None else retain)
-        arrives = is_empty(store, store, snapshot_store)
-        if arrives:
+        is_new = is_empty(store, store, snapshot_store)
+        if is_new:
             check_newcomers(check_address, newcomers, Configuration((Server(id, ""),)))
     except BaseException:
         if own_transport is not None:
             own_transport.close()  # the caller still owns a transport that it passed in
         store.close()
         raise
-    arrival = first_members if arrives else None
+    arrival = first_members if is_new else None
     return Parts(config, store, snapshot_store, transport, first_members, arrival, store.close)
 
 

@@ -214,15 +214,15 @@ _COUNTS = (
 
 
 def _check_seconds(name: str, value: object) -> None:
-    shortest = 0.001 if name == "commit_timeout" else _SHORTEST_TIMEOUT
+    minimum = 0.001 if name == "commit_timeout" else _SHORTEST_TIMEOUT
     if isinstance(value, bool) or not isinstance(value, int | float) or not isfinite(value):
         raise ConfigError(
-            f"{name} must be a finite number of seconds, got {value!r}. Use at least {shortest:g}."
+            f"{name} must be a finite number of seconds, got {value!r}. Use at least {minimum:g}."
         )
-    if value < shortest:
+    if value < minimum:
         raise ConfigError(
-            f"{name}={value:g} is too short: threads are not scheduled that precisely, so the cluster would "
-            f"hold elections constantly. Use at least {shortest:g} seconds."
+            f"{name}={value:g} is too short: threads cannot be scheduled that precisely. Use at least "
+            f"{minimum:g} seconds."
         )
     if value > _LONGEST_TIMEOUT:
         raise ConfigError(

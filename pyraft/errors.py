@@ -41,8 +41,8 @@ from __future__ import annotations
 from typing import Any
 
 REJOIN = (
-    "If the other servers have a quorum without this one, move its data directory aside and restart it "
-    "with an empty one; it will rejoin as a new member. Otherwise, this may be the last copy of committed "
+    "If the other servers have a quorum without this one, move its data directory away and restart it with "
+    "an empty one; it then rejoins as a new member. Otherwise, this may be the last copy of committed "
     "entries: keep it and restore what is missing. Do not truncate any file, because votes and "
     "acknowledged writes may depend on the lost data"
 )
@@ -253,7 +253,7 @@ class RaftShutdownError(RaftError):
 
 
 _SHUT_DOWN = {
-    (False, False): "the server is shut down. Open it again, or send the command to another server",
+    (False, False): "the server is shut down: open it again, or send the command to another server",
     (
         True,
         False,

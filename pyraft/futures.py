@@ -114,13 +114,13 @@ class RaftFuture(Future[T]):
         if not self._is_done:
             if self._runtime.is_forked():
                 self._check_not_forked()
-            pause = nap()
-            wake = pause.end
+            waiter = nap()
+            wake = waiter.end
             self._queue("_wakers").append(wake)
             if self._is_done:
                 wake()
             try:
-                yield pause
+                yield waiter
             finally:
                 if not self._is_done:  # otherwise the completing thread drains the queue
                     self._forget(wake)
@@ -274,7 +274,7 @@ class RaftFuture(Future[T]):
             ``as_completed`` could count the future twice.
             """
             has_changed = self._is_done and (
-                "_lazy_condition" not in self.__dict__ or "_is_told" in self.__dict__
+                "_lazy_condition" not in self.__dict__ or "_waiters_notified" in self.__dict__
             )
             return _FINISHED if has_changed else _RUNNING
 
@@ -285,12 +285,12 @@ class RaftFuture(Future[T]):
 
     def _tell_standard_waiters(self, condition: Any) -> None:
         """Notify the existing ``concurrent.futures`` waiters, once. Later waiters see the finished state."""
-        if "_is_told" in self.__dict__ or not condition.lock.acquire(blocking=False):
+        if "_waiters_notified" in self.__dict__ or not condition.lock.acquire(blocking=False):
             return  # already notified, or the lock's holder notifies when it releases the lock
         try:
-            if "_is_told" in self.__dict__:
+            if "_waiters_notified" in self.__dict__:
                 return
-            self.__dict__["_is_told"] = True
+            self.__dict__["_waiters_notified"] = True
             condition.future = None
             for waiter in self._waiters:
                 if self._exception is not None:

@@ -97,15 +97,17 @@ class Observer:
         timeout = checked_timeout(timeout)
         taken: list[Observation] = []
 
-        def has_taken_or_is_over() -> bool:
-            is_over = not self._servers  # read first, so that observations queued before the end are returned
+        def dequeued_or_closed() -> bool:
+            is_closed = (
+                not self._servers
+            )  # read first, so that observations queued before the end are returned
             try:
                 taken.append(self._waiting.popleft())
             except IndexError:  # the queue is empty, possibly because another thread took the item
-                return is_over
+                return is_closed
             return True
 
-        if not waiters.wait_until(has_taken_or_is_over, timeout):
+        if not waiters.wait_until(dequeued_or_closed, timeout):
             raise TimeoutError(f"no observation arrived within {timeout:g} s")
         if not taken:
             raise RaftError("this observer is no longer registered")
@@ -193,21 +195,21 @@ class LeadershipChanges:
             RaftError: If the server has stopped.
         """
         timeout = checked_timeout(timeout)
-        leaderships, news = self._leaderships, list[int]()
+        leaderships, changes = self._leaderships, list[int]()
 
-        def has_news_or_is_over() -> bool:
-            is_over, count = leaderships.over, leaderships.count
+        def changed_or_closed() -> bool:
+            is_closed, count = leaderships.over, leaderships.count
             if count == self._seen:
-                return is_over
+                return is_closed
             self._seen = count
-            news.append(count)
+            changes.append(count)
             return True
 
-        if not leaderships.news.wait_until(has_news_or_is_over, timeout):
+        if not leaderships.news.wait_until(changed_or_closed, timeout):
             raise TimeoutError(f"leadership did not change within {timeout:g} s")
-        if not news:
+        if not changes:
             raise RaftError("the server has stopped, so there will be no more leadership changes")
-        return bool(news[0] % 2)
+        return bool(changes[0] % 2)
 
     def __iter__(self) -> LeadershipChanges:
         return self

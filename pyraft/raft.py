@@ -902,14 +902,14 @@ class Raft:
                 raise self._shut_down()
             return ServerInfo(*found[-1])
 
-        news = self._node.context.leadership_news
+        waiters = self._node.context.leadership_news
 
         async def wait() -> ServerInfo:
-            return outcome(await news.until(known, timeout))
+            return outcome(await waiters.until(known, timeout))
 
         if self._runtime.runs_loop() and not known():
             return LeaderToCome(wait)
-        return outcome(news.wait_until(known, timeout))
+        return outcome(waiters.wait_until(known, timeout))
 
     def wait_applied(self, index: int, timeout: float | None = None) -> None:
         """Block until the local state machine has applied the entry at ``index``.
@@ -977,8 +977,8 @@ class Raft:
         """
         if self._state.role is RaftState.LEADER:
             return 0.0
-        heard = self._state.last_contact
-        return None if heard is None else max(self._runtime.now() - heard, 0.0)
+        contact = self._state.last_contact
+        return None if contact is None else max(self._runtime.now() - contact, 0.0)
 
     def status(self) -> Status:
         """Return the server's current status, including each peer's replication progress on the leader.
@@ -1162,7 +1162,7 @@ class Raft:
             self._fork_guard.check(f"server {self._config.local_id}")
         if not self._started:
             raise NotStartedError(
-                f"server {self._config.local_id} has not been started. Call start(), or use it in a with "
+                f"server {self._config.local_id} has not been started: call start(), or use it in a with "
                 "block"
             )
 

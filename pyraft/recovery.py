@@ -99,9 +99,11 @@ def recover_cluster(
         raise ConfigError(f"the log of {config.local_id} is empty: bootstrap a new cluster instead")
     check_reaches(snapshot_store, None, log.last, log_store)
     log.check_holds_commit(config.local_id)
-    ballot = load_ballot(stable_store)
-    ballot = replace(ballot, term=_term_of_its_own(ballot, log.last, config.local_id), voted_for=None)
-    _save(stable_store, ballot)
+    hard_state = load_ballot(stable_store)
+    hard_state = replace(
+        hard_state, term=_term_of_its_own(hard_state, log.last, config.local_id), voted_for=None
+    )
+    _save(stable_store, hard_state)
     try:
         state = fsm.snapshot()
     except Exception as error:
@@ -116,8 +118,8 @@ def recover_cluster(
     captured = Captured(state, log.last.index, log.last.term, configuration, log.last.index)
     meta = write_snapshot(snapshot_store, captured, transport, log.checksum.upto(log.last))
     _check_newest(snapshot_store, meta)
-    if ballot.newborn is not None:  # no leader remains that could help it reach its catch-up target
-        _save(stable_store, replace(ballot, newborn=None))
+    if hard_state.newborn is not None:  # no leader remains that could help it reach its catch-up target
+        _save(stable_store, replace(hard_state, newborn=None))
     log.reset(log.last)
 
 
@@ -150,16 +152,16 @@ def recover_members(
         raise ConfigError(f"the log of {server_id} is empty: bootstrap a new cluster instead")
     check_reaches(snapshot_store, restored, log.last, log_store)
     log.check_holds_commit(server_id)
-    ballot = load_ballot(stable_store)
-    ballot = replace(ballot, term=_term_of_its_own(ballot, log.last, server_id), voted_for=None)
+    hard_state = load_ballot(stable_store)
+    hard_state = replace(hard_state, term=_term_of_its_own(hard_state, log.last, server_id), voted_for=None)
     # Save the term before the entries, so that this server cannot vote in that term for a candidate that
     # lacks them.
-    _save(stable_store, ballot)
+    _save(stable_store, hard_state)
     if not _ends_with(log, configuration):  # an earlier attempt may already have appended it
         now = runtime.wall_time_ns()
-        log.replace_suffix(_entries_of_a_leader(log.last.index, ballot.term, configuration, now))
-    if ballot.newborn is not None:  # no leader remains that could help it reach its catch-up target
-        _save(stable_store, replace(ballot, newborn=None))
+        log.replace_suffix(_entries_of_a_leader(log.last.index, hard_state.term, configuration, now))
+    if hard_state.newborn is not None:  # no leader remains that could help it reach its catch-up target
+        _save(stable_store, replace(hard_state, newborn=None))
 
 
 def _ends_with(log: NodeLog, members: Configuration) -> bool:
@@ -213,14 +215,14 @@ def _check_can_lead(server_id: str, configuration: Configuration) -> None:
     )
 
 
-def _term_of_its_own(ballot: Ballot, last: LogPosition, server_id: str) -> int:
+def _term_of_its_own(hard_state: Ballot, last: LogPosition, server_id: str) -> int:
     """Return a term that neither a lost server nor a separately recovered server has used as leader.
 
     A leader in a term that this server never saw may have written different entries at the next indexes. If
     recovery reused that term and the lost disk came back, the conflicting entries would be indistinguishable.
     """
     return min(
-        max(ballot.term, last.term) + _TERMS_APART + crc32(server_id.encode()) % _TERMS_APART, LAST_TERM
+        max(hard_state.term, last.term) + _TERMS_APART + crc32(server_id.encode()) % _TERMS_APART, LAST_TERM
     )
 
 
@@ -237,9 +239,9 @@ def _check_newest(store: SnapshotStore, meta: SnapshotMeta) -> None:
         )
 
 
-def _save(stable_store: StableStore, ballot: Ballot) -> None:
+def _save(stable_store: StableStore, hard_state: Ballot) -> None:
     try:
-        stable_store.set(BALLOT_KEY, encode_ballot(ballot))
+        stable_store.set(BALLOT_KEY, encode_ballot(hard_state))
     except NodeFailedError:
         raise
     except Exception as error:

@@ -188,11 +188,11 @@ def file_system_of(path: str, table: str) -> str | None:
     """
     found, longest = None, -1
     for line in table.splitlines():
-        before, _, behind = line.partition(" - ")
-        fields, kind = before.split(" "), behind.partition(" ")[0]
+        before, _, after = line.partition(" - ")
+        fields, kind = before.split(" "), after.partition(" ")[0]
         if len(fields) < 5 or not kind:
             continue
-        place = _ESCAPED.sub(lambda match: chr(int(match[1], 8)), fields[4]).rstrip("/")
-        if len(place) >= longest and (path == place or path.startswith(place + "/")):
-            found, longest = kind, len(place)
+        mount_point = _ESCAPED.sub(lambda match: chr(int(match[1], 8)), fields[4]).rstrip("/")
+        if len(mount_point) >= longest and (path == mount_point or path.startswith(mount_point + "/")):
+            found, longest = kind, len(mount_point)
     return found

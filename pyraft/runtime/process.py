@@ -79,8 +79,8 @@ def refuse_patched_sockets() -> None:
 
 def replaced_by(*originals: object) -> str | None:
     """Return the name of the library that has monkey-patched any of ``originals``, or None."""
-    homes = [str(getattr(one, "__module__", "")).partition(".")[0] for one in originals]
-    return next((home for home in homes if home in _PATCHES), None)
+    packages = [str(getattr(original, "__module__", "")).partition(".")[0] for original in originals]
+    return next((package for package in packages if package in _PATCHES), None)
 
 
 def refuse_free_threads() -> None:

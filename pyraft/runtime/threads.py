@@ -325,20 +325,20 @@ class CallerSignal(Signal):
         return True
 
     def wait(self, timeout: float | None = None) -> bool:
-        do_lanes_stand = False
+        is_stalled = False
         try:
             # Publish this before checking the signal, so that either the setter sees the waiter or the waiter
             # sees the signal.
             self._asleep = True
             if not self._happened:
-                do_lanes_stand = self._sleep(timeout)
+                is_stalled = self._sleep(timeout)
         finally:  # also runs when a KeyboardInterrupt ends the wait
             try:
                 del self._asleep
             except AttributeError:
                 self._lanes.go_on()
             else:
-                if do_lanes_stand:
+                if is_stalled:
                     self._lanes.mend()
         return self._happened
 
@@ -350,9 +350,9 @@ class CallerSignal(Signal):
         while True:
             left = deadline - time.monotonic()
             # Add jitter, so that threads that started waiting together do not all check at once.
-            look = self.LOOKS_EVERY * (0.8 + 0.4 * random.random())
+            interval = self.LOOKS_EVERY * (0.8 + 0.4 * random.random())
             moved = self._lanes.moved
-            if self._lock.acquire(timeout=min(max(left, 0.0), look)) or left <= look:
+            if self._lock.acquire(timeout=min(max(left, 0.0), interval)) or left <= interval:
                 return False
             if self._happened:
                 return self._lanes.moved == moved
@@ -431,7 +431,7 @@ class ThreadTask(Task):
         return "" if frame is None else "".join(traceback.format_stack(frame))
 
     def _main(self) -> None:
-        _current.is_ours = True
+        _current.is_pyraft_thread = True
         _current.may_wait = self._may_wait
         self._run()
 
@@ -510,7 +510,7 @@ class ThreadRuntime(Runtime):
         return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
     def on_own_thread(self) -> bool:
-        return getattr(_current, "is_ours", False)
+        return getattr(_current, "is_pyraft_thread", False)
 
     def is_forked(self) -> bool:
         return self._fork_guard.is_child
@@ -518,7 +518,7 @@ class ThreadRuntime(Runtime):
     def must_not_wait(self) -> str | None:
         if self._fork_guard.is_child:
             return "this is a forked child and the server's threads run only in the parent"
-        if getattr(_current, "is_ours", False) and not _current.may_wait:
+        if getattr(_current, "is_pyraft_thread", False) and not _current.may_wait:
             return f"this is pyraft's own thread {threading.current_thread().name}"
         return "an asyncio loop is running on this thread" if self.runs_loop() else None
 

@@ -75,17 +75,17 @@ class Waiters:
         loop = asyncio.get_running_loop()
         deadline = None if timeout is None else loop.time() + timeout
         while not holds():
-            news = _LoopNews(loop)
-            self.signals.append(news)
+            signal = _LoopNews(loop)
+            self.signals.append(signal)
             try:
                 if holds():  # it may have become true between the first check and the append
                     return True
                 async with asyncio.timeout_at(deadline):
-                    await news.came
+                    await signal.came
             except TimeoutError:
                 return holds()
             finally:
-                self._forget(news)
+                self._forget(signal)
         return True
 
     def _forget(self, signal: _Waiter) -> None:
