@@ -416,7 +416,7 @@ def test_fix_J12_a_command_that_no_message_could_carry_is_refused_before_it_is_i
         s.raft.apply(b"x" * 100).result(PATIENCE)
         before = s.raft.last_index
 
-        with pytest.raises(CommandTooLargeError, match="max_command_bytes is 100"):
+        with pytest.raises(CommandTooLargeError, match=r"exceeds max_command_bytes \(100\)"):
             s.raft.apply(b"x" * 101)
 
         assert s.raft.last_index == before

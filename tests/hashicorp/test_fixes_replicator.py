@@ -253,9 +253,9 @@ def test_fix_D3_a_request_is_bounded_in_bytes(running, limit):
 
 
 def test_fix_D3_no_setting_allows_a_message_that_go_would_refuse():
-    with pytest.raises(ConfigError, match="more than 4 MiB"):
+    with pytest.raises(ConfigError, match="over 4 MiB"):
         Config(max_append_bytes=4 * 1024 * 1024)
-    with pytest.raises(ConfigError, match="could never be replicated"):
+    with pytest.raises(ConfigError, match="stored but never replicated"):
         Config(max_command_bytes=4 * 1024 * 1024)
 
 

@@ -16,12 +16,12 @@ def test_the_defaults_obey_the_relations():
 
 
 def test_a_candidate_must_not_give_up_before_the_others_notice_that_the_leader_is_gone():
-    with pytest.raises(ConfigError, match="election_timeout=0.9 is below heartbeat_timeout=1"):
+    with pytest.raises(ConfigError, match="election_timeout=0.9 is less than heartbeat_timeout=1"):
         Config(election_timeout=0.9)
 
 
 def test_a_leader_that_was_cut_off_must_give_up_before_the_others_elect_a_new_one():
-    with pytest.raises(ConfigError, match="leader_lease_timeout=1.1 is above heartbeat_timeout=1"):
+    with pytest.raises(ConfigError, match="leader_lease_timeout=1.1 is greater than heartbeat_timeout=1"):
         Config(leader_lease_timeout=1.1)
 
 

@@ -62,7 +62,7 @@ def test_settings_are_named():
 def test_what_is_no_reasonable_number_of_seconds_is_refused_by_name(name, value):
     text = refusal(**{name: value})
 
-    assert text.startswith(f"{name}=")
+    assert text.startswith((f"{name}=", f"{name} must "))
     assert advised(text) > 0
 
 
@@ -71,7 +71,7 @@ def test_what_is_no_reasonable_number_of_seconds_is_refused_by_name(name, value)
 def test_what_is_no_count_is_refused_by_name(name, value):
     text = refusal(**{name: value})
 
-    assert text.startswith(f"{name}=")
+    assert text.startswith((f"{name}=", f"{name} must "))
     assert advised(text) == 1
 
 

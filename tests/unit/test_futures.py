@@ -65,7 +65,7 @@ def test_several_waiters_get_the_same_result():
 def test_a_wait_that_times_out_disturbs_nothing():
     f = future()
 
-    with pytest.raises(TimeoutError, match="the operation itself goes on"):
+    with pytest.raises(TimeoutError, match="the operation is still in progress"):
         f.result(timeout=0)
 
     assert not f.done()
@@ -86,7 +86,7 @@ def test_a_wait_of_ages_ends_with_the_result(timeout):
 
 @pytest.mark.parametrize("timeout", [math.nan, "5"], ids=repr)
 def test_a_wait_for_no_number_of_seconds_is_refused(timeout):
-    with pytest.raises(ConfigError, match="is not a number of seconds"):
+    with pytest.raises(ConfigError, match="must be a number of seconds"):
         future().result(timeout)
 
 
@@ -182,7 +182,7 @@ def test_a_callback_that_raises_is_logged_and_disturbs_nobody(error, caplog):
         assert f.try_set_result(1)
 
     assert called == [True]
-    assert "callback raised" in caplog.text
+    assert "raised by a future's callback" in caplog.text
 
 
 def test_a_callback_added_between_publishing_and_looking_runs_all_the_same():

@@ -286,7 +286,7 @@ def test_damage_is_named_with_its_place_and_what_to_do(tmp_path, capsys):
     said = pyraft(capsys, "check", tmp_path / "n1", code=5).out
     assert "ends with 8 does not match" in said
     assert "ends with 28 does not match" in said
-    assert "What now: If the other servers have a majority" in said
+    assert "What now: If the other servers have a quorum" in said
     assert len(json.loads(pyraft(capsys, "check", tmp_path / "n1", "--json", code=5).out)["damage"]) == 2
     pyraft(capsys, "log", tmp_path / "n1", code=5)
     pyraft(capsys, "recover", tmp_path / "n1", "--yes", code=5)

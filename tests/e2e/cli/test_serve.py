@@ -67,8 +67,8 @@ def test_settings_of_the_library_may_be_typed(tmp_path):
     [
         (["heartbeat=3"], "names no setting: use one of heartbeat_timeout, "),
         (["local_id=n2"], "names no setting"),
-        (["heartbeat_timeout"], "is not a number of seconds"),
-        (["snapshot_threshold=1.5"], "is not a whole number"),
+        (["heartbeat_timeout"], "must be a finite number of seconds"),
+        (["snapshot_threshold=1.5"], "must be an integer"),
         (["pre_vote=off"], "is not true or false"),
         (["commit_timeout=1", "commit_timeout=2"], "there is another value for it"),
     ],

@@ -99,7 +99,7 @@ def test_a_server_is_not_added_at_an_address_with_a_slip(tmp_path):
             for wrong in SLIPS.values():
                 with pytest.raises(ConfigError, match="'n2'"):
                     add("n2", wrong).result(PATIENCE)
-            with pytest.raises(ConfigError, match="is not text"):
+            with pytest.raises(ConfigError, match="must be a str"):
                 add("n2", 7000)
         assert raft.last_index == before
 
@@ -141,7 +141,7 @@ def test_ones_own_address_with_a_slip_is_shown(tmp_path, wrong):
 
 @pytest.mark.parametrize("separator", [",", ";", " "])
 def test_several_addresses_where_one_belongs_are_no_ipv6_address(separator):
-    with pytest.raises(ConfigError, match=f"'{separator}' is in no address"):
+    with pytest.raises(ConfigError, match=f"'{separator}' is not allowed in an address"):
         check_callable(f"10.0.0.1:7000{separator}10.0.0.2:7000")
 
 
@@ -250,13 +250,13 @@ def test_files_are_read_as_windows_saves_them(tmp_path, encoding):
 @pytest.mark.parametrize(
     ("members", "says"),
     [
-        ('[{"id": "N1", "address": "n1:1"}]', r"does not name 'n1': its ids are 'N1'"),
-        ('[{"id": "n2", "address": "n2:1"}, {"id": "n3", "address": "n3:1"}]', "its ids are 'n2', 'n3'"),
+        ('[{"id": "N1", "address": "n1:1"}]', r"does not include 'n1' \(its IDs are 'N1'"),
+        ('[{"id": "n2", "address": "n2:1"}, {"id": "n3", "address": "n3:1"}]', "its IDs are 'n2', 'n3'"),
         (
             '[{"id": "n1", "address": "n1:1", "non_voter": true}, {"id": "n2", "address": "n2:1"}]',
-            "gives 'n1' no vote",
+            "lists 'n1' as a non-voter",
         ),
-        ('["n1:1"]', "its ids are 'n1:1'.*only addresses.*read_config_json"),
+        ('["n1:1"]', "its IDs are 'n1:1'.*only addresses.*read_config_json"),
     ],
     ids=["a slip in its id", "only the lost ones", "itself without a vote", "addresses for ids"],
 )
@@ -271,7 +271,7 @@ def test_a_server_is_not_recovered_into_a_cluster_that_it_cannot_lead(tmp_path, 
 
     with closing(LMDBStore(tmp_path / "n1", server_id="n1")) as store:
         parts = (store, store, FileSnapshotStore(tmp_path / "n1"), transport)
-        with pytest.raises(ConfigError, match=f"{says}.*Nothing has changed"):
+        with pytest.raises(ConfigError, match=f"{says}.*Nothing was changed"):
             recover_cluster(Config(local_id="n1"), Recorder(), *parts, listed)
 
     fsm = Recorder()

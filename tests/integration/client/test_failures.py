@@ -226,7 +226,7 @@ def test_after_the_end_of_a_session_comes_another_one():
 
     mock = Mock(answer)
     with mock.running() as place, Client(place, timeout=PATIENCE) as client:
-        with pytest.raises(SessionEndedError, match="a Client opens by itself"):
+        with pytest.raises(SessionEndedError, match="a Client opens automatically"):
             client.put("x", b"1").result()
         assert client.put("y", b"1").result() == 7
 

@@ -40,13 +40,16 @@ def test_all_are_replaced_the_ones_left_out_by_their_defaults():
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"heartbeat_timeout": 0.001}, "heartbeat_timeout=0.001 is below 0.005"),
-        ({"election_timeout": 0.001}, "election_timeout=0.001 is below"),
-        ({"election_timeout": 4.0}, r"election_timeout=4.0 is below heartbeat_timeout=5.0.*Use at least 5.0"),
-        ({"snapshot_interval": 0.0}, "snapshot_interval=0 is below"),
-        ({"snapshot_threshold": -1}, "snapshot_threshold=-1 is below 0"),
-        ({"trailing_logs": "many"}, "trailing_logs='many' is not a whole number"),
-        ({"heartbeat_timeout": 0.5}, "leader_lease_timeout=5.0 is above heartbeat_timeout=0.5"),
+        ({"heartbeat_timeout": 0.001}, "heartbeat_timeout=0.001 is too short.*at least 0.005"),
+        ({"election_timeout": 0.001}, "election_timeout=0.001 is too short"),
+        (
+            {"election_timeout": 4.0},
+            r"election_timeout=4.0 is less than heartbeat_timeout=5.0.*Use at least 5.0",
+        ),
+        ({"snapshot_interval": 0.0}, "snapshot_interval=0 is too short"),
+        ({"snapshot_threshold": -1}, "snapshot_threshold must not be negative, got -1"),
+        ({"trailing_logs": "many"}, "trailing_logs must be an integer, got 'many'"),
+        ({"heartbeat_timeout": 0.5}, "leader_lease_timeout=5.0 is greater than heartbeat_timeout=0.5"),
     ],
 )
 def test_settings_that_cannot_work_change_nothing_at_all(change, reason):
@@ -62,7 +65,7 @@ def test_settings_that_cannot_work_change_nothing_at_all(change, reason):
 
 
 def test_something_else_is_refused_with_what_to_pass():
-    with stage() as s, pytest.raises(ConfigError, match=r"use for example replace\(raft.reloadable_config"):
+    with stage() as s, pytest.raises(ConfigError, match=r"Use replace\(raft.reloadable_config"):
         s.raft.reload_config(Config(local_id="s1"))
 
 

@@ -45,7 +45,7 @@ def test_it_ends_when_there_is_one(raft):
 
 def test_it_ends_in_time(raft):
     async def client():
-        with pytest.raises(TimeoutError, match="n1 knows no leader after 0.01 s"):
+        with pytest.raises(TimeoutError, match="n1 has no known leader after 0.01 s"):
             await raft.wait_for_leader(0.01)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(raft.wait_for_leader(), 0.01)

@@ -194,7 +194,7 @@ def test_a_moved_server_keeps_its_identity():
             lambda raft: raft.add_voter("n9", raft.get_configuration().configuration.find("n1").address),
             "same address",
         ),
-        (lambda raft: raft.add_voter("", "x:1"), "empty id"),
+        (lambda raft: raft.add_voter("", "x:1"), "empty ID"),
         (lambda raft: raft.add_nonvoter("n9", ""), "empty address"),
         (lambda raft: raft.add_nonvoter("n9", "n9:1", prev_index=999), r"since 999 \(latest is 1\)"),
     ],

@@ -257,7 +257,7 @@ def test_leadership_is_not_handed_over_meanwhile(cluster, stuck):
 def test_an_index_behind_which_there_is_no_room_is_refused(cluster, index):
     meta, data = outside()
 
-    with pytest.raises(ConfigError, match="is no log index"):
+    with pytest.raises(ConfigError, match="index must be an integer between 0 and"):
         cluster.leader().raft.restore(replace(meta, index=index), data)
 
 

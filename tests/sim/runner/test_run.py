@@ -190,7 +190,7 @@ def test_the_summary_names_what_was_never_reached():
         (["--config", "speed=3"], "there is no setting 'speed'"),
         (["--config", "pre_vote"], "'pre_vote' is not name=value"),
         (["--config", "pre_vote=maybe"], "'maybe' in 'pre_vote=maybe' is neither a number nor"),
-        (["--config", "heartbeat_timeout=9"], "election_timeout=1.0 is below heartbeat_timeout=9"),
+        (["--config", "heartbeat_timeout=9"], "election_timeout=1.0 is less than heartbeat_timeout=9"),
         (["--fsm", "nowhere:Fsm"], "fsm='nowhere:Fsm' cannot be loaded"),
         (["--fsm", "json:loads"], "cannot be built"),
         (["--fsm", f"{FSMS}:Unbuildable"], "cannot be built"),

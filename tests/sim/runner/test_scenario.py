@@ -72,7 +72,7 @@ def test_what_a_seed_draws_is_valid_and_always_the_same(seed):
         ({"policy": "sticky", "policy_parameters": {"stay": 2}}, "stay=2 is not a probability"),
         ({"preempt_lines": 7}, "preempt_lines=7 is not a probability"),
         ({"config": {"speed": 1}}, "there is no setting 'speed'"),
-        ({"config": {"max_proposals": 0}}, "max_proposals=0 is below 1"),
+        ({"config": {"max_proposals": 0}}, "max_proposals must be positive, got 0"),
         ({"config": []}, "config is not an object"),
         ({"faults": [{"kind": "earthquake"}]}, "there is no fault 'earthquake'"),
         ({"faults": [{"kind": "crash", "every": -3}]}, "every=-3 is not a number of seconds above 0"),

@@ -113,10 +113,10 @@ def test_a_store_on_a_network_file_system_says_what_that_means(monkeypatch, tmp_
 
 
 REMEDIES = {
-    errno.ENOSPC: "Make room",
-    errno.EACCES: "The user of this process",
-    errno.EMFILE: "Too many files",
-    errno.EIO: "The kernel's log",
+    errno.ENOSPC: "Free up space",
+    errno.EACCES: "Give the user that runs this process",
+    errno.EMFILE: "Raise the limit on open files",
+    errno.EIO: "Check the kernel log",
 }
 
 

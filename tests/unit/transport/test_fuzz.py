@@ -80,7 +80,7 @@ def test_a_configuration_of_millions_of_nothings_is_not_even_begun():
     data = b"\xdd" + (2 * MEBI).to_bytes(4, "big") + b"\x90" * (2 * MEBI)
 
     for decode in (decode_configuration, decode_peers):
-        with pytest.raises(CorruptStoreError, match="cannot be"):
+        with pytest.raises(CorruptStoreError, match="exceeds the limit"):
             decode(data)
         assert peak_of(decode, data)[0] < MEBI
 
