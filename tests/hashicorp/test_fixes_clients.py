@@ -353,7 +353,7 @@ def test_fix_I6_a_transfer_whose_target_never_leads_fails():
     node.notifier.stop()
     node.notifier.run()
 
-    with pytest.raises(TransferFailedError, match="s2 was told to stand and did not become leader in time"):
+    with pytest.raises(TransferFailedError, match="s2 was sent TimeoutNow but did not become leader in time"):
         future.result(0)
     assert not leader._transfers.is_active  # it takes commands again
 

@@ -47,7 +47,7 @@ def test_a_server_that_does_not_answer_never_becomes_a_voter(cluster):
     leader = cluster.leader()
 
     with pytest.raises(
-        EnqueueTimeoutError, match=r"add_voter\('n9', 'n9.test:1'\) is refused.*Nothing has changed"
+        EnqueueTimeoutError, match=r"add_voter\('n9', 'n9.test:1'\) was rejected.*Nothing was changed"
     ):
         leader.raft.add_voter("n9", "n9.test:1", timeout=0.3).result(PATIENCE)
 
@@ -111,7 +111,7 @@ def test_a_server_that_is_removed_and_stopped_raises_no_alarm(cluster, caplog):
     eventually(
         lambda: not ours & {thread.name for thread in pyraft_threads()}, "nobody looks for it any more"
     )
-    assert "cannot reach" not in caplog.text
+    assert "failed to reach" not in caplog.text
     with pytest.raises(TimeoutError):
         alarms.get(0)
 

@@ -116,9 +116,9 @@ def sending_to(id):
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        (lambda meta, data: (replace(meta, size=meta.size + 1), data), "its description says"),
-        (lambda meta, data: (meta, io.BytesIO(data.read()[:-1])), "its description says"),
-        (lambda meta, data: (meta, Failing()), "could not be read after 0 bytes"),
+        (lambda meta, data: (replace(meta, size=meta.size + 1), data), "its metadata says"),
+        (lambda meta, data: (meta, io.BytesIO(data.read()[:-1])), "its metadata says"),
+        (lambda meta, data: (meta, Failing()), "failed to read the snapshot after 0 bytes"),
     ],
 )
 def test_a_reader_that_ends_early_or_fails_changes_nothing(cluster, change, text):
@@ -139,7 +139,7 @@ class Failing(io.BytesIO):
 
 
 def test_a_reader_that_takes_too_long_changes_nothing(cluster):
-    with pytest.raises(EnqueueTimeoutError, match="nothing has changed"):
+    with pytest.raises(EnqueueTimeoutError, match="Nothing was changed"):
         cluster.leader().raft.restore(*outside(), timeout=0.0).result(PATIENCE)
 
     cluster.write(1)
@@ -220,7 +220,7 @@ def test_commands_wait_for_a_reader_that_never_returns_no_longer_than_the_caller
     restored = leader.raft.restore(outside()[0], stuck, timeout=0.1)
     stuck.reading.wait(PATIENCE)
 
-    with pytest.raises(EnqueueTimeoutError, match="nothing has changed"):
+    with pytest.raises(EnqueueTimeoutError, match="Nothing was changed"):
         restored.result(PATIENCE)
     cluster.write(3)
     stuck.let_go.set()
@@ -245,7 +245,7 @@ def test_leadership_is_not_handed_over_meanwhile(cluster, stuck):
     restored = leader.raft.restore(outside()[0], stuck)
     stuck.reading.wait(PATIENCE)
 
-    with pytest.raises(ConfigError, match="being restored"):
+    with pytest.raises(ConfigError, match="user restore is in progress"):
         leader.raft.leadership_transfer().result(PATIENCE)
 
     stuck.let_go.set()
@@ -332,7 +332,7 @@ def test_a_snapshot_that_may_be_on_the_disk_or_not_stops_the_leader(alone):
     leader = alone.leader()
     leader.snapshots.fails_at = "close"
 
-    with pytest.raises(StorageError, match="may be on the disk"):
+    with pytest.raises(StorageError, match="may be on disk"):
         leader.raft.restore(*outside()).result(PATIENCE)
 
     assert leader.raft.wait_stopped(PATIENCE)
@@ -430,7 +430,7 @@ def test_a_store_that_keeps_nothing_is_no_place_for_a_snapshot_from_outside():
     with Cluster(["n1"], settings=config(ALONE), make_snapshots=DiscardSnapshotStore) as alone:
         alone.start().write(2)
 
-        with pytest.raises(StorageError, match="did not keep the snapshot: nothing has changed"):
+        with pytest.raises(StorageError, match=r"did not retain the snapshot\. Nothing was changed"):
             alone.leader().raft.restore(*outside()).result(PATIENCE)
 
         alone.write(1)
@@ -459,7 +459,7 @@ def test_a_reader_that_nobody_waits_for_any_more_keeps_no_later_caller_waiting(a
     assert isinstance(early.exception(PATIENCE), EnqueueTimeoutError)
 
     for future in (*queued, raft.restore(*outside()), raft.snapshot()):
-        with pytest.raises(EnqueueTimeoutError, match="its reader has not returned"):
+        with pytest.raises(EnqueueTimeoutError, match="restore call is still blocked"):
             future.result(PATIENCE)
 
     stuck.let_go.set()
@@ -487,7 +487,7 @@ def test_a_reader_that_never_ends_is_left_once_nobody_waits(alone):
 
 
 def test_a_reader_with_more_than_its_description_says_is_not_read_to_its_end(alone):
-    with pytest.raises(SnapshotFailedError, match="has more than 12 bytes and its description says 12"):
+    with pytest.raises(SnapshotFailedError, match="has more than 12 bytes but its metadata says 12"):
         alone.leader().raft.restore(replace(outside()[0], size=12), Endless()).result(PATIENCE)
 
 
