@@ -29,6 +29,7 @@ class Suffrage(IntEnum):
     """
 
     VOTER = 0
+    """The server votes in elections and counts toward the quorum."""
     NONVOTER = 1
     """The server receives log entries but does not vote or count toward the quorum."""
     STAGING = 2

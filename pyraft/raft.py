@@ -484,6 +484,7 @@ class Raft:
             ConfigError: If an argument has the wrong type or, through the future, if the change is invalid.
             NotLeaderError: Through the future, if this server is not the leader.
             EnqueueTimeoutError: Through the future, if the timeout expired. Nothing was changed.
+            ForeignLogError: Through the future, if the server has the log of another cluster.
             LeadershipTransferInProgressError: Through the future, during a leadership transfer.
             LeadershipLostError: Through the future, if this server lost leadership. The change may still take
                 effect.

@@ -104,10 +104,13 @@ class PeerStatus:
     """The leader's view of one peer."""
 
     id: str
+    """The peer's ID."""
     address: str
+    """The address at which the leader reaches the peer."""
     suffrage: Suffrage | None
     """The peer's suffrage, or None if it is catching up before it is added or has just been removed."""
     state: PeerState
+    """The state of replication to the peer."""
     match: int
     """The highest index that is known to be durable on the peer."""
     next: int
@@ -126,11 +129,17 @@ class Status:
     """
 
     id: str
+    """The server's ID."""
     address: str
+    """The address at which the other servers reach this one."""
     state: RaftState
+    """The server's role."""
     term: int
+    """The latest term that the server has seen."""
     leader_id: str | None
+    """The leader's ID, or None if no leader is known."""
     leader_address: str | None
+    """The leader's address, or None if no leader is known."""
     last_contact: float | None
     """The seconds since the last contact with a leader: 0 on the leader, and None if there was none.
 
@@ -139,17 +148,25 @@ class Status:
     first_index: int
     """The index of the oldest entry in the log, or 0 if the log is empty."""
     last_index: int
+    """The index of the last entry in the log."""
     last_term: int
+    """The term of the last entry in the log."""
     commit_index: int
+    """The highest index that is known to be committed."""
     applied_index: int
+    """The index of the last entry that the state machine has applied."""
     snapshot_index: int
     """The last index that the latest snapshot covers, or 0 if there is no snapshot."""
     snapshot_term: int
+    """The term of the entry at ``snapshot_index``."""
     configuration: Configuration
+    """The latest configuration in the log, which may not be committed yet."""
     configuration_index: int
+    """The log index of ``configuration``."""
     proposals_waiting: int
     """The number of commands in the proposal queue, which is at most ``Config.max_proposals``."""
     proposals_waiting_bytes: int
+    """The total size in bytes of the commands in the proposal queue."""
     uncommitted_entries: int
     """The number of uncommitted entries on the leader, or 0 on other servers. See
     ``Config.max_uncommitted_entries``.
