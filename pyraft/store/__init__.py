@@ -9,18 +9,25 @@ from .codec import pack_answer, pack_refusal, read_answer
 from .dispatch import answer_query, check_command
 from .extensions import session_of
 from .replicated import Replicated
-from .semaphores import Holder, Lending, Loan
+from .semaphores import Grant, Holder, SemaphoreInfo
 from .sessions import Sessions
 from .store import Store
+
+Loan = Grant
+"""Alias of ``Grant``."""
+Lending = SemaphoreInfo
+"""Alias of ``SemaphoreInfo``."""
 
 __all__ = [
     "Changes",
     "Entry",
+    "Grant",
     "Holder",
     "Lending",
     "Loan",
     "Page",
     "Replicated",
+    "SemaphoreInfo",
     "Sessions",
     "Sizes",
     "Store",

@@ -127,6 +127,11 @@ class Changes:
     is_whole: bool
     """``puts`` is the whole state: forget every key that is not in it."""
 
+    @property
+    def is_full(self) -> bool:
+        """Whether ``puts`` is a full snapshot, in which case the reader must drop every key that is not in it."""
+        return self.is_whole
+
 
 class Sizes(NamedTuple):
     """For metrics."""

@@ -8,10 +8,13 @@ own errors are made by whoever reads them: servers of two versions must store th
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -187,7 +190,7 @@ def _error_of(kind: str, text: str, value: Any) -> RaftError:
             return StateFullError(value)
     make_text = _TEXTS.get(kind)
     if make_text is None or text:
-        return CommandFailedError(kind, text, value)
+        return CommandFailedError(kind, _for_display(text) if kind == "ConfigError" else text, value)
     if kind in (OUT_OF_ORDER, TOO_MANY_OPEN):
         return NotAppliedError(make_text(value))
     if kind == ANSWER_GONE:
@@ -231,10 +234,99 @@ _TEXTS: dict[str, Callable[[Any], str]] = {
 
 def _text_of(error: BaseException) -> str:
     try:
-        return _storable(str(error))
+        return _storable(_stable_str(error))
     except Exception:
         return ""  # its own __str__ fails
 
 
 def _storable(text: str) -> str:
     return text[:MOST_TEXT].encode("utf-8", "replace").decode()
+
+
+_is_applying = ContextVar("is_applying", default=False)
+
+
+@contextmanager
+def applying() -> Iterator[None]:
+    """Mark the current thread as applying log entries, so that each ``StableText`` uses its stored wording."""
+    token = _is_applying.set(True)
+    try:
+        yield
+    finally:
+        _is_applying.reset(token)
+
+
+class StableText(NamedTuple):
+    """The template of an error message that can be raised while an entry is being applied.
+
+    Never change a stored wording, here or in ``_stable_str``. The message of an exception that a command raises
+    is kept in the client's session and in snapshots, and its size counts toward the session's limits. It is
+    therefore replicated state, and must be the same on members of every version.
+
+    Attributes:
+        stored: The wording used while an entry is being applied.
+        displayed: The wording used at all other times, and by ``read_answer``. It may change.
+    """
+
+    stored: str
+    displayed: str
+
+    def format(self, *values: object) -> str:
+        """Return the message with ``values`` filled in."""
+        return (self.stored if _is_applying.get() else self.displayed).format(*values)
+
+
+DIRECT_CALL = StableText(
+    "{} would change the state of this server alone: send it to the cluster, with "
+    "raft.apply(encode_call(Class.{}, ...))",
+    "cannot call the command {} directly, because it would change the state on this server only. Send it to "
+    "the cluster with raft.apply(encode_call(Class.{}, ...))",
+)
+UNSUPPORTED_ASSIGNMENT = StableText(
+    "{} is to be {}, which no snapshot keeps: use None, bool, int, float, str, bytes, list, dict, tuple and set",
+    "cannot set {} to a value of type {}, which cannot be stored in a snapshot. Use None, bool, int, float, "
+    "str, bytes, list, dict, tuple or set",
+)
+UNSTORABLE_ATTRIBUTE = StableText(
+    "the attribute {} cannot be kept: {}", "cannot store the attribute {} in a snapshot: {}"
+)
+UNSUPPORTED_TYPE = StableText(
+    "{} is no plain value: use None, bool, int, float, str, bytes, list, dict, tuple and set",
+    "the type {} is not supported. Use None, bool, int, float, str, bytes, list, dict, tuple or set",
+)
+
+
+def _for_display(text: str) -> str:
+    """Translate the stored wording of a ``StableText``; return any other text unchanged."""
+    for template in DIRECT_CALL, UNSUPPORTED_ASSIGNMENT, UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE:
+        # Each value is a name, except that a value at the very end is another error message.
+        *parts, last = map(re.escape, template.stored.split("{}"))
+        if found := re.fullmatch(r"(\S+)".join(parts) + (rf"(\S+){last}" if last else "(.{1,200})"), text):
+            return template.format(*map(_for_display, found.groups()))
+    return text
+
+
+def _stable_str(error: BaseException) -> str:
+    """Return ``str(error)``, in the stored wording if the library wrote the message (see ``StableText``).
+
+    These errors are normally stored as fields. Their message is stored only if an application raised them
+    with a value that msgpack cannot carry, such as a tuple as the key of a conflict.
+    """
+    text = str(error)
+    match error:
+        case ConflictError(found=found) if text == str(ConflictError(found)):
+            few = ", ".join(f"{key!r}: {revision}" for key, revision in list(found.items())[:5])
+            more = f" and {len(found) - 5} more" if len(found) > 5 else ""
+            return f"nothing was changed: the revisions are {few}{more} (0 = no such key); decide anew"
+        case StateFullError(what=what) if text == str(StateFullError(what)):
+            return (
+                f"the state has as many {what} as it may have, and nothing was changed: end or delete "
+                "something first"
+            )
+        case SessionEndedError(session=session) if text == str(SessionEndedError(session)):
+            return (
+                f"session {session} is over: it was ended, nobody heard of its client for its whole ttl, or a "
+                "backup was restored. Commands of it that were not answered may have been applied: read the "
+                "state before you repeat them. The next one needs another session, which a Client opens by itself"
+            )
+    return text

@@ -53,12 +53,12 @@ def add(key: str, amount: int = 1) -> bytes:
     return _encode("add", key, amount)
 
 
-def stock(shelf: str, item: bytes) -> bytes:
+def enqueue(shelf: str, item: bytes) -> bytes:
     """Put an item into a queue.  Its answer: the index, which tells the order."""
     return _encode("stock", shelf, item)
 
 
-def take(shelf: str, slots: int = 0, note: bytes = b"") -> bytes:
+def acquire(shelf: str, slots: int = 0, note: bytes = b"") -> bytes:
     """Stand in line for an item of a queue, or for a lock that so many may have.
 
     Its answer: ``[ticket, token, item, attempt]``; a token of 0 says that others are first.  With an attempt all the
@@ -71,14 +71,24 @@ def take(shelf: str, slots: int = 0, note: bytes = b"") -> bytes:
     return _encode("take", shelf, slots, note)
 
 
-def back(shelf: str, ticket: int) -> bytes:
+def release(shelf: str, ticket: int) -> bytes:
     """Leave the line, or give back what was lent.  Its answer: whether the ticket was still good."""
     return _encode("back", shelf, ticket)
 
 
-def done(shelf: str, ticket: int) -> bytes:
+def ack(shelf: str, ticket: int) -> bytes:
     """The item that was lent is used up.  Its answer: whether the ticket was still good."""
     return _encode("done", shelf, ticket)
+
+
+stock = enqueue
+"""Alias of ``enqueue``."""
+take = acquire
+"""Alias of ``acquire``."""
+back = release
+"""Alias of ``release``."""
+done = ack
+"""Alias of ``ack``."""
 
 
 def check(data: bytes) -> None:

@@ -12,7 +12,16 @@ from ..errors import CommandTooLargeError, ConfigError, CorruptStoreError
 from ..fsm import FSM, ConfigurationStore
 from ..log import Log
 from .calls import MARK, Call, UnknownCall, decode_call, is_query
-from .codec import pack, pack_answer, pack_refusal, refusal, unpack
+from .codec import (
+    DIRECT_CALL,
+    UNSUPPORTED_ASSIGNMENT,
+    applying,
+    pack,
+    pack_answer,
+    pack_refusal,
+    refusal,
+    unpack,
+)
 from .limits import check_limits
 from .replicated_state import PLAIN, Attributes, is_method, unpack_state
 
@@ -42,10 +51,7 @@ class _Inside:
         """Around a command: of a cluster, or of an object that belongs to none, as in a test."""
         with self.lock:
             if self.state is not None and not self.is_applying:
-                raise ConfigError(
-                    f"{name} would change the state of this server alone: send it to the cluster, with "
-                    f"raft.apply(encode_call(Class.{name}, ...))"
-                )
+                raise ConfigError(DIRECT_CALL.format(name, name))
             yield
 
 
@@ -84,8 +90,7 @@ class Replicated(FSM):
         """Take plain values only: any other would be missing, or something else, after a restart."""
         if type(value) not in PLAIN and not is_method(self, name):
             raise ConfigError(
-                f"{type(self).__name__}.{name} is to be {type(value).__name__}, which no snapshot keeps: use None, "
-                f"bool, int, float, str, bytes, list, dict, tuple and set"
+                UNSUPPORTED_ASSIGNMENT.format(f"{type(self).__name__}.{name}", type(value).__name__)
             )
         object.__setattr__(self, name, value)
 
@@ -98,7 +103,7 @@ class Replicated(FSM):
         if is_query(log.data):  # whatever it is here, so that all servers agree; and it must stop none
             raise refusal("IsQuery")
         inside = self._replicated
-        with inside.lock:
+        with inside.lock, applying():
             self._take_part()
             call = _find(self, name, "command")
             inside.is_applying = True

@@ -27,6 +27,7 @@ from typing import Any
 import msgpack
 
 from ..errors import ConfigError
+from .codec import UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE
 from .nesting import Container, container_of, pack_nested, unpack_nested
 
 _CHANGEABLE = (list, dict, set)
@@ -150,7 +151,7 @@ def pack_state(values: dict[str, Any]) -> bytes:
             try:
                 _pack(value)
             except (TypeError, ValueError, OverflowError, RecursionError) as error:
-                raise ConfigError(f"the attribute {name} cannot be kept: {error}") from error
+                raise ConfigError(UNSTORABLE_ATTRIBUTE.format(name, error)) from error
         raise
 
 
@@ -226,9 +227,7 @@ def _mark(value: Any) -> msgpack.ExtType:
         return msgpack.ExtType(_SET if kind is set else _FROZENSET, items)
     if kind is int:
         return msgpack.ExtType(_INTEGER, value.to_bytes(value.bit_length() // 8 + 1, signed=True))
-    raise TypeError(
-        f"{kind.__name__} is no plain value: use None, bool, int, float, str, bytes, list, dict, tuple and set"
-    )
+    raise TypeError(UNSUPPORTED_TYPE.format(kind.__name__))
 
 
 def _unpack(data: bytes) -> Any:

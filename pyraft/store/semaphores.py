@@ -7,12 +7,13 @@ have it, and they come back; a queue's items are gone when they are done.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from heapq import heapify, heappop, heappush
-from itertools import islice
+from itertools import count, islice
 from typing import Any, NamedTuple
 
 from .changes import OVERHEAD
+from .session_table import Session, SessionTable
 
 MOST_TICKETS = 100_000
 """Loans and places in lines, of all shelves together."""
@@ -34,7 +35,7 @@ class Asker(NamedTuple):
     note: bytes
 
 
-class Loan(NamedTuple):
+class Grant(NamedTuple):
     """An item that a session has."""
 
     shelf: str
@@ -53,7 +54,7 @@ class Holder(NamedTuple):
     token: int
 
 
-class Lending(NamedTuple):
+class SemaphoreInfo(NamedTuple):
     """A lock or queue for people who look at it.  Lists of persons may be cut off; numbers are whole."""
 
     shelf: str
@@ -144,12 +145,12 @@ class Shelf:
             heappush(self.free, lent.item._replace(attempt=lent.item.attempt + 1))
         return 0
 
-    def look(self, name: str, most: int) -> Lending:
+    def look(self, name: str, most: int) -> SemaphoreInfo:
         """What people want to know, with the first ``most`` holders and the first ``most`` in line."""
         free = self.slots - len(self.lent) if self.slots else len(self.free)
         holders = [one.asker for one in islice(self.lent.values(), most)]
         line = list(islice(self.line.values(), most))
-        return Lending(name, self.slots, free, len(self.lent), len(self.line), holders, line)
+        return SemaphoreInfo(name, self.slots, free, len(self.lent), len(self.line), holders, line)
 
     def is_idle(self) -> bool:
         """Nobody has or wants anything, and there is nothing that could be lost."""
@@ -210,13 +211,13 @@ class Shelves:
             self._settle(name, index)
         return bool(tickets)
 
-    def loan(self, name: str, ticket: int) -> Loan | None:
+    def loan(self, name: str, ticket: int) -> Grant | None:
         """What was lent for a ticket; None while it is in line."""
         shelf = self._shelves.get(name)
         lent = shelf.lent.get(ticket) if shelf else None
-        return lent and Loan(name, ticket, lent.token, lent.item.content, lent.item.attempt)
+        return lent and Grant(name, ticket, lent.token, lent.item.content, lent.item.attempt)
 
-    def loans_of(self, session: int) -> list[Loan]:
+    def loans_of(self, session: int) -> list[Grant]:
         """What a session has, in order."""
         found = (self.loan(name, ticket) for name, ticket in sorted(self._of_session.get(session, ())))
         return [loan for loan in found if loan]
@@ -287,3 +288,62 @@ def stored(shelf: Captured) -> list[Any]:
 
 def _size(item: Item) -> int:
     return len(item.content) + OVERHEAD
+
+
+_FIRST_PLACEHOLDER = 1 << 62
+"""Other session ids are log indexes, which stay below this value."""
+_IDS_PER_RESTORE = 1 << 20
+
+
+def delay_grants(
+    restored: list[Captured],
+    table: SessionTable,
+    replaced: list[Captured],
+    replaced_ttls: Mapping[int, float],
+    index: int,
+) -> list[Captured]:
+    """Return the locks and queues after a restore: no waiters, and every grant held by a placeholder session.
+
+    Args:
+        restored: The locks and queues in the backup.
+        table: The sessions in the backup. The placeholders are added to it.
+        replaced: The locks and queues before the restore.
+        replaced_ttls: The ttl of each session before the restore.
+        index: The log index of the restored state.
+    """
+    delays: dict[str, float] = {}
+    restored_ttls = {id: session.ttl for id, session in table.open.items()}
+    for shelves, ttls in (restored, restored_ttls), (replaced, replaced_ttls):
+        for shelf in shelves:
+            # Waiters count too: a release that was in flight may have served one on another member.
+            longest = max((ttls.get(id, 0.0) for id in shelf.sessions()), default=0.0) if shelf.lent else 0.0
+            delays[shelf.name] = max(delays.get(shelf.name, 0.0), longest)
+
+    # Each restore uses its own ids, so that a delayed expiry of an earlier placeholder cannot end a new one.
+    first = _FIRST_PLACEHOLDER + index * _IDS_PER_RESTORE % _FIRST_PLACEHOLDER
+    ids = (id for id in count(first) if id not in table.open)
+    placeholders: dict[float, int] = {}
+    result = []
+    for shelf in _merge(restored, replaced):
+        if shelf.lent:
+            delay = delays[shelf.name]
+            if delay not in placeholders:
+                placeholders[delay] = next(ids)
+                table.add(placeholders[delay], Session(delay, 0))
+            result.append(shelf.held_by(placeholders[delay]))
+        elif shelf.free:  # a queue with items has no waiters
+            result.append(shelf)
+    return result
+
+
+def _merge(restored: list[Captured], replaced: list[Captured]) -> list[Captured]:
+    """Add the grants of the replaced state to the backup. Queue items always come from the backup."""
+    merged = {shelf.name: shelf for shelf in restored}
+    for shelf in replaced:
+        in_backup = merged.get(shelf.name)
+        if in_backup is None or in_backup.slots or not (in_backup.free or in_backup.lent):
+            if shelf.slots:
+                merged[shelf.name] = shelf
+        elif not shelf.slots:
+            merged[shelf.name] = in_backup.with_grants_of(shelf)
+    return list(merged.values())

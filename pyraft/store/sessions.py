@@ -10,9 +10,9 @@ from ..configuration import Configuration
 from ..errors import ConfigError, StateFullError
 from ..fsm import FSM, BackupRewriter, BatchingFSM, ConfigurationStore, FSMSnapshot, refuse_coroutines
 from ..log import Log
-from .codec import pack_answer, pack_refusal, refusal
+from .codec import applying, pack_answer, pack_refusal, refusal
 from .extensions import MARK, Do, End, Extension, Open, SetLimit, read_extension
-from .lock_delay import delay_grants
+from .semaphores import delay_grants
 from .session_snapshot import as_stored, read
 from .session_table import CLIENT, MOST_ANSWER_BYTES, SILENCE, Kept, Session, SessionTable
 from .store import Store
@@ -169,6 +169,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
 
     # ── entries ──
 
+    @applying()
     def _apply_all(self, logs: Sequence[Log]) -> list[Any]:
         """An answer for each; an exception stops the server, or is the answer of an entry without a session."""
         answers: list[Any] = [None] * len(logs)

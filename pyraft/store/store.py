@@ -18,7 +18,7 @@ from .changes import OVERHEAD, Changes, Entry, Page, Recent, Sizes
 from .codec import pack_answer, pack_refusal, refusal
 from .commands import LARGEST_NUMBER, decode
 from .extensions import session_of
-from .semaphores import MOST_TICKETS, Asker, Captured, Holder, Lending, Loan, Shelves, stored
+from .semaphores import MOST_TICKETS, Asker, Captured, Grant, Holder, SemaphoreInfo, Shelves, stored
 from .session_table import MOST_ANSWER_BYTES
 from .table import Read, Table
 
@@ -171,11 +171,11 @@ class Store(BatchingFSM):
                 return None
             if after is None or not self._recent.reaches(after):
                 index, cells = self._index, list(self._table.all(prefix))
-                is_whole = True
+                is_full = True
             else:
                 index, recent = self._recent.after(after, self._index, most_bytes)
-                is_whole = False
-        if is_whole:
+                is_full = False
+        if is_full:
             return Changes(index, {key: Entry(key, cell[0], cell[1]) for key, cell in cells}, [], True)
         latest = {key: (at, value) for at, (key, value) in recent if key.startswith(prefix)}
         puts = {key: Entry(key, value, at) for key, (at, value) in latest.items() if value is not None}
@@ -191,7 +191,7 @@ class Store(BatchingFSM):
         self._watchers[key] = callback
         return partial(self._unsubscribe, key)
 
-    def loans(self, session: int) -> list[Loan]:
+    def grants(self, session: int) -> list[Grant]:
         """What a session has, in the order of shelves and tickets."""
         with self._lock:
             return self._shelves.loans_of(session)
@@ -206,7 +206,7 @@ class Store(BatchingFSM):
         with self._lock:
             return self._shelves.waiting(shelf)
 
-    def busiest(self, limit: int = 50, most_people: int = 10) -> list[Lending]:
+    def busiest(self, limit: int = 50, most_people: int = 10) -> list[SemaphoreInfo]:
         """The locks and queues for which most wait, for people who look: with the first of those who have and wait."""
         with self._lock:
             shelves = self._shelves.all()
@@ -222,10 +222,15 @@ class Store(BatchingFSM):
             table, shelves = self._table, self._shelves
             return Sizes(len(table.cells), table.bytes + shelves.bytes, shelves.tickets)
 
-    def lent(self) -> int:
+    def granted(self) -> int:
         """How many locks and items clients have now; the other tickets of ``sizes`` wait."""
         with self._lock:
             return sum(len(shelf.lent) for _, shelf in self._shelves.all())
+
+    loans = grants
+    """Alias of ``grants``."""
+    lent = granted
+    """Alias of ``granted``."""
 
     def _has_nothing_since(self, cursor: int) -> bool:
         """Whether it is of now, or of a member that is further; not of our time before an older state came back."""

@@ -134,7 +134,7 @@ def test_a_query_that_changes_something_is_told_what_is_wrong():
     accounts = Accounts()
     apply(accounts, DEPOSIT)
 
-    with pytest.raises(CommandFailedError, match="change the state of this server alone"):
+    with pytest.raises(CommandFailedError, match="change the state on this server only"):
         read_answer(answer_query(accounts, encode_call(Accounts.wrong)))
     assert accounts.total() == 5
 
@@ -145,7 +145,7 @@ def test_values_that_no_snapshot_keeps_are_refused_where_they_appear():
     with pytest.raises(ConfigError, match="other is to be lock"):
         apply(accounts, encode_call(Accounts.spoil, "attribute"))
     apply(accounts, encode_call(Accounts.spoil, "object"))
-    with pytest.raises(ConfigError, match="balance cannot be kept: object is no plain value"):
+    with pytest.raises(ConfigError, match="balance in a snapshot: the type object is not supported"):
         accounts.snapshot()
 
 
@@ -191,7 +191,7 @@ def test_a_command_called_on_the_object_of_a_server_changes_nothing():
     assert accounts.deposit("ann", 1) == 1  # as in a test of the class alone
     apply(accounts, DEPOSIT)
 
-    with pytest.raises(ConfigError, match="this server alone"):
+    with pytest.raises(ConfigError, match="this server only"):
         accounts.deposit("ann", 1)
 
     assert accounts.total() == 6
@@ -201,7 +201,7 @@ def test_a_server_that_had_no_command_yet_keeps_its_object_from_callers_too():
     with SimCluster(servers=1, seed=1, fsm=Accounts) as cluster:
         server = cluster.leader()
         cluster.run_until(lambda: server.raft.applied_index > 0)
-        with pytest.raises(ConfigError, match="this server alone"):
+        with pytest.raises(ConfigError, match="this server only"):
             server.fsm.deposit("ann", 1)
         assert cluster.apply(DEPOSIT) == 5
 
@@ -403,7 +403,7 @@ def test_what_is_a_part_of_itself_is_refused():
     one = Accounts()
     one.balance["all"] = one.balance
 
-    with pytest.raises(ConfigError, match="the attribute balance cannot be kept"):
+    with pytest.raises(ConfigError, match="cannot store the attribute balance in a snapshot"):
         one.snapshot()
 
 
