@@ -1,1 +1,1 @@
-"""One server from the inside.  Private: nothing here is promised to anybody outside of pyraft."""
+"""The internals of a Raft server. This package is private and has no compatibility guarantees."""

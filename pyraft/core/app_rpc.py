@@ -1,8 +1,8 @@
-"""Questions of programs to each other: bytes to another member, and bytes back, over the connections of Raft.
+"""Application RPCs: opaque requests and responses exchanged between members over the Raft transport.
 
-Nothing here touches the main thread.  Each question that is under way has a thread for as long as it takes, made
-when it is needed, on either side; there are only so many of them, and no queue: what finds no room is refused at
-once, and was not heard.
+The main thread is not involved. Each request in flight occupies one thread, created on demand, on both the
+sender and the receiver. The number of requests is limited and there is no queue: a request over the limit is
+rejected immediately and never reaches the handler.
 """
 
 from __future__ import annotations
@@ -20,27 +20,30 @@ from ..transport.base import IncomingRpc, ask_peer
 from .services import Parts
 
 Handler = Callable[[bytes], "bytes | Future[bytes]"]
-"""Answers a question: with bytes, or with a future that has them later."""
+"""The application's request handler. It returns the response, or a future that resolves to it."""
 
 MAX_QUESTION_BYTES = 16 * 1024 * 1024
-"""Of a question, and of an answer."""
+"""The maximum size of a request or a response."""
 _MAX_QUESTIONS = 32
-"""Under way at a time, on each side.  A gRPC server takes 128 calls at a time, and votes must find room."""
+"""The maximum number of requests in flight in each direction.
+
+A gRPC server handles 128 concurrent calls, and some must remain available for Raft's own RPCs.
+"""
 _MAX_HEARD_BYTES = 64 * 1024 * 1024
-"""Of questions that are being answered."""
+"""The maximum total size of the requests being handled."""
 _NO_LIMIT = 1 << 30
 _END_SECONDS = 5.0
-"""So long those who ask may take to notice that the transport is closed."""
+"""The time that sender threads get to notice that the transport is closed."""
 
 
 class Questions:
-    """What one server asks other members, and what it is asked.  Methods may be called from any thread."""
+    """The sender and receiver of one server's application RPCs. All methods are thread-safe."""
 
     def __init__(self, node: Parts) -> None:
         self.handler: Handler | None = None
         self._node = node
         runtime = node.runtime
-        # Without a limit of their own, as a job that waited for a thread would be dropped at the end.
+        # The executors are unbounded, because a job still waiting for a thread would be dropped at shutdown.
         self._askers = Workers(runtime, f"pyraft-{node.id}-question", _NO_LIMIT)
         self._answerers = Workers(
             runtime, f"pyraft-{node.id}-answer", _NO_LIMIT, spawn=runtime.spawn_for_program
@@ -49,17 +52,20 @@ class Questions:
         self._asked = 0
         self._heard: set[IncomingRpc] = set()
 
-    # -- asking --------------------------------------------------------------------------------
+    # -- Sending --
 
     def ask(self, peer: Server, data: bytes, deadline: float, future: RaftFuture[bytes]) -> None:
-        """Finish ``future`` with what ``peer`` answers, or with why it did not by ``deadline``.  Never blocks."""
+        """Send ``data`` to ``peer`` and resolve ``future`` with the response. Never blocks.
+
+        The future fails if the request fails or no response arrives by ``deadline``.
+        """
         if not self._node.transport.carries_questions:
             transport = type(self._node.transport).__name__
             self._node.notifier.fail_one(
                 future,
                 UnsupportedProtocolError(
-                    f"{transport} does not carry questions: if its call() can send an AskRequest, let it say "
-                    f"carries_questions = True"
+                    f"{transport} does not support application requests. If its call() can send an "
+                    "AskRequest, set carries_questions = True"
                 ),
             )
             return
@@ -68,15 +74,18 @@ class Questions:
             self._asked += has_room
         if not has_room:
             text = (
-                f"{self._node.id} has {_MAX_QUESTIONS} questions under way: ask again when some are answered"
+                f"{self._node.id} already has {_MAX_QUESTIONS} application requests in flight; retry when "
+                "some have completed"
             )
             self._node.notifier.fail_one(future, NotDeliveredError(text))
             return
         try:
             self._askers.begin(partial(self._ask, peer, data, deadline, future))
-        except RuntimeError as error:  # it has stopped, or there is no thread to be had
+        except RuntimeError as error:  # The executor is shut down, or no thread could be started.
             self._forget_asked()
-            self._node.notifier.fail_one(future, NotDeliveredError(f"{peer.id} was not asked: {error}"))
+            self._node.notifier.fail_one(
+                future, NotDeliveredError(f"the request to {peer.id} was not delivered: {error}")
+            )
 
     def _ask(self, peer: Server, data: bytes, deadline: float, future: RaftFuture[bytes]) -> None:
         node = self._node
@@ -86,14 +95,19 @@ class Questions:
         try:
             response = ask_peer(node.transport, peer, request, patience)
             if not isinstance(response, AskResponse):
-                error = TransportError(f"{peer.id} answered a question with a {type(response).__name__}")
+                error = TransportError(
+                    f"{peer.id} sent an unexpected {type(response).__name__} in response to an application "
+                    "request"
+                )
             elif response.refusal:
-                error = NotDeliveredError(f"{peer.id} was not asked: {response.refusal}")
+                error = NotDeliveredError(f"the request to {peer.id} was not delivered: {response.refusal}")
         except RaftError as failure:
             error = failure
-        except Exception as failure:  # a transport of the user's
-            node.log.exception("the transport failed on a question")
-            error = TransportError(f"{type(node.transport).__name__} failed on a question: {failure!r}")
+        except Exception as failure:  # A custom transport may raise anything.
+            node.log.exception("the transport failed to send an application request")
+            error = TransportError(
+                f"{type(node.transport).__name__} failed to send an application request: {failure!r}"
+            )
         finally:
             self._forget_asked()
         if error is None:
@@ -105,28 +119,32 @@ class Questions:
         with self._lock:
             self._asked -= 1
 
-    # -- answering -------------------------------------------------------------------------------
+    # -- Receiving --
 
     def receive(self, rpc: IncomingRpc, request: AskRequest) -> None:
-        """Have ``request`` answered.  On the transport's threads; never blocks."""
+        """Dispatch ``request`` to the handler, or reject it. Runs on a transport thread and never blocks."""
         node, handler = self._node, self.handler
         if request.to not in ("", node.id):
-            self._refuse(rpc, f"the server at {node.header.addr} is {node.id}, and not {request.to!r:.200}")
+            self._refuse(rpc, f"the server at {node.header.addr} is {node.id}, not {request.to!r:.200}")
         elif not request.data:
             rpc.respond(AskResponse(node.header))
         elif len(request.data) > MAX_QUESTION_BYTES:
-            self._refuse(rpc, f"it has {len(request.data)} bytes, and may have {MAX_QUESTION_BYTES}")
+            self._refuse(
+                rpc, f"the request is {len(request.data)} bytes, but the limit is {MAX_QUESTION_BYTES}"
+            )
         elif handler is None:
-            self._refuse(rpc, f"no program answers questions at {node.id}: it has to call Raft.answer_with()")
+            self._refuse(
+                rpc, f"{node.id} has no request handler; its application must call Raft.answer_with()"
+            )
         elif not self._admit(rpc):
             node.metrics.rejected_rpcs_total += 1
-            self._refuse(rpc, f"{node.id} is busy with other questions")
+            self._refuse(rpc, f"{node.id} is busy with other application requests")
         else:
             try:
                 self._answerers.begin(partial(self._answer, handler, rpc, request.data))
-            except RuntimeError as error:  # it has stopped, or there is no thread to be had
+            except RuntimeError as error:  # The executor is shut down, or no thread could be started.
                 self._forget_heard(rpc)
-                self._refuse(rpc, f"{node.id} cannot answer: {error}")
+                self._refuse(rpc, f"{node.id} failed to start the request handler: {error}")
 
     def _refuse(self, rpc: IncomingRpc, why: str) -> None:
         rpc.respond(AskResponse(self._node.header, refusal=why))
@@ -134,7 +152,7 @@ class Questions:
     def _admit(self, rpc: IncomingRpc) -> bool:
         with self._lock:
             if not self._has_room_for(rpc):
-                # Of some the asker may have gone, while the program still thinks.
+                # Stop counting requests whose sender has given up, even if their handlers are still running.
                 self._heard = {one for one in self._heard if not one.abandoned}
                 if not self._has_room_for(rpc):
                     return False
@@ -150,14 +168,14 @@ class Questions:
             self._heard.discard(rpc)
 
     def _answer(self, handler: Handler, rpc: IncomingRpc, data: bytes) -> None:
-        """Let the program answer; on a thread of its own."""
+        """Run the application's handler and send its response. Runs on a dedicated thread."""
         if rpc.abandoned:
             self._forget_heard(rpc)
             return
         try:
             answer = handler(data)
-        except BaseException as error:  # SystemExit, too: the thread is not the program's to end
-            self._node.log.exception("the program failed to answer a question")
+        except BaseException as error:  # Includes SystemExit: the handler must not terminate this thread.
+            self._node.log.exception("the application's request handler failed")
             self._respond(rpc, _failed(error))
             return
         if isinstance(answer, Future):
@@ -177,23 +195,23 @@ class Questions:
         if isinstance(answer, RaftError):
             rpc.respond(answer)
         elif not isinstance(answer, bytes):
-            rpc.respond(TransportError(f"the program answered {type(answer).__name__} and not bytes"))
+            rpc.respond(TransportError(f"the request handler must return bytes, got {type(answer).__name__}"))
         elif len(answer) > MAX_QUESTION_BYTES:
             rpc.respond(
-                TransportError(f"the answer has {len(answer)} bytes, and may have {MAX_QUESTION_BYTES}")
+                TransportError(f"the response is {len(answer)} bytes, but the limit is {MAX_QUESTION_BYTES}")
             )
         else:
             rpc.respond(AskResponse(self._node.header, answer))
 
-    # -- the end ---------------------------------------------------------------------------------
+    # -- Shutdown --
 
     def stop(self) -> None:
-        """Let nothing new begin.  The transport is closed, so that those who ask learn it."""
+        """Reject new requests. The caller has closed the transport, which fails the requests being sent."""
         self._askers.shutdown(wait=False)
         self._answerers.shutdown(wait=False)
 
     def join(self, deadline: float) -> bool:
-        """Wait until the program has answered, until ``deadline``; return whether it has."""
+        """Wait until ``deadline`` for running handlers to return, and return whether they all did."""
         if not self._askers.has_ended:
             self._askers.join(_END_SECONDS)
         if self._answerers.has_ended:
@@ -202,4 +220,4 @@ class Questions:
 
 
 def _failed(error: BaseException) -> TransportError:
-    return TransportError(f"the program failed on the question: {error!r}")
+    return TransportError(f"the request handler raised {error!r}")

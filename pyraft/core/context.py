@@ -1,4 +1,4 @@
-"""What the main thread works with: the parts of one server, as its roles and handlers see them."""
+"""The context that the main thread's roles and RPC handlers operate on."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ if TYPE_CHECKING:
 
 
 class Spawn(Protocol):
-    """Start a thread of this server whose unexpected end stops the server."""
+    """A function that starts a supervised thread. If the thread fails, the server stops."""
 
     def __call__(self, name: str, run: Callable[[], None]) -> Task: ...
 
 
 class NodeContext(Parts):
-    """The parts of one server and what its main thread knows; used there unless said otherwise."""
+    """A server's shared services plus the main thread's own state. Main thread only, unless noted otherwise."""
 
-    snapshots: Snapshotter  # set by node.py: it needs the context itself
+    snapshots: Snapshotter  # Set by node.py, because the snapshotter needs the context to be constructed.
 
     def __init__(
         self,
@@ -81,32 +81,34 @@ class NodeContext(Parts):
             warn=lambda text: self.log.warning("%s", text),
             of_transport=transport.problems,
         )
-        self.looked_around_at = -inf  # see roles/looking_around.py
-        self.heard_itself = 0  # times that a question of its own has come back to it
-        self.has_double = False  # as far as the latest answer says; see roles/doubles.py
-        self.voted_at = 0.0  # when this server last gave its vote to another; main thread only
-        self.leadership: Leadership | None = None  # while this server leads
+        self.looked_around_at = -inf  # When the peers were last probed; see roles/probes.py.
+        self.heard_itself = 0  # The number of this server's own probes that it has received itself.
+        self.has_double = False  # The result of the latest duplicate ID check; see roles/probes.py.
+        self.voted_at = 0.0  # When this server last voted for another server.
+        self.leadership: Leadership | None = None  # Set while this server is the leader.
         uses_promises = config.lease_reads or state.ballot.bound_for
-        self.promise = Promise(runtime, state) if uses_promises else None  # see promising.py
-        self.stray_leader = ""  # the id of the latest one that was refused, so that it is logged once
-        self.foreign_leader: tuple[str, str] | None = None  # id, address; its log showed that it is one
-        self._disputed: tuple[int, LogPosition] | None = None  # see dispute()
-        self._told_leader: tuple[str, str] | None = None  # whom observers believe to lead
+        self.promise = Promise(runtime, state) if uses_promises else None  # See read_lease.py.
+        # The ID of the last rejected non-member leader, so that it is logged only once.
+        self.stray_leader = ""
+        # The ID and address of a leader whose log showed that it belongs to another cluster.
+        self.foreign_leader: tuple[str, str] | None = None
+        self._disputed: tuple[int, LogPosition] | None = None  # See mark_diverged().
+        self._told_leader: tuple[str, str] | None = None  # The leader last reported to observers.
         self._transfer_watch: _TransferWatch | None = None
         self._compacting = False
-        self.in_hand: Any = None  # the event that a role is busy with
+        self.in_hand: Any = None  # The event that the current role is handling.
         self._rpc_lock = runtime.lock()
         self._waiting_rpc_bytes = 0
 
     def take(self, deadline: float) -> Any:
-        """The next event for a role, or None at ``deadline``.
+        """Return the next event for the current role, or None once ``deadline`` passes.
 
-        What concerns no role is done here.
+        Events that do not depend on the role are handled here.
         """
         self.in_hand = None
         while True:
             if self.state.leader != self._told_leader:
-                self._tell_leader()  # a vote or a silent leader may have made us forget it
+                self._tell_leader()  # A vote or a heartbeat timeout may have cleared the leader.
             watch = self._transfer_watch
             until = deadline if watch is None else min(deadline, watch.deadline)
             event = self.inbox.take(until)
@@ -126,7 +128,7 @@ class NodeContext(Parts):
                 try:
                     self._snapshot_taken(event.meta)
                 finally:
-                    event.finish()  # it is durable, whatever becomes of the log
+                    event.finish()  # The snapshot is durable even if compaction failed.
             elif isinstance(event, CompactFurther):
                 self._compacting = False
                 self.compact()
@@ -139,14 +141,14 @@ class NodeContext(Parts):
                 return event
 
     def _refuses_log(self, rpc: IncomingRpc) -> bool:
-        """Answer a request that shows that its sender's log is not ours; return whether it was one."""
+        """Reject the request if its sender has a foreign log, and return whether it was rejected."""
         found = self.foreign_logs.answer(rpc.request)
         if found is None:
             return False
         answer, why = found
         if why:
             self.metrics.foreign_logs_total += 1
-            self.log.error("refused a request: %s", why)
+            self.log.error("rejected a request: %s", why)
         if isinstance(rpc.request, AppendEntriesRequest | InstallSnapshotRequest):
             sender = rpc.request.header.id or rpc.request.header.addr
             self.problems.has_another_log(sender, self.foreign_logs.told[sender])
@@ -160,19 +162,22 @@ class NodeContext(Parts):
             leadership.config = config
         self.snapshots.reconfigured()
         self.log.info("settings reloaded")
-        self.compact()  # fewer entries may be wanted behind a snapshot that is there already
+        self.compact()  # The new settings may retain fewer trailing entries.
 
     def _snapshot_taken(self, meta: SnapshotMeta) -> None:
         log = self.state.log
         if meta.index > log.snapshot.index:
-            log.snapshot = LogPosition(meta.term, meta.index)  # before the entries go
+            # Publish the position before deleting the entries.
+            log.snapshot = LogPosition(meta.term, meta.index)
             self.compact()
 
     def compact(self) -> None:
-        """Drop some of the entries that the snapshot covers, but for the trailing ones; go on later.
+        """Delete one batch of the entries that the snapshot covers, keeping the configured trailing entries.
+
+        If more remain, an event schedules the next batch.
 
         Raises:
-            StorageError: the write failed; this server must stop.
+            StorageError: If the log store fails. The server must stop.
         """
         if self._compacting:
             return
@@ -181,7 +186,8 @@ class NodeContext(Parts):
             log.last.index - self.config.trailing_logs, log.sizes.begins(self.config.trailing_bytes) - 1
         )
         if leadership is not None:
-            leadership.write_began_at = self.runtime.now()  # a disk may stall here, too
+            # A disk that stalls during compaction must also cause a failover.
+            leadership.write_began_at = self.runtime.now()
         if log.drop_prefix(upto, self.runtime.limits.compact_entries):
             self._compacting = True
             self.inbox.put(CompactFurther())
@@ -189,7 +195,11 @@ class NodeContext(Parts):
             leadership.write_began_at = None
 
     def has_room_for_rpc(self, size_bytes: int, limit: int) -> bool:
-        """Count ``size_bytes`` as waiting for the main thread unless that passes ``limit``.  Any thread."""
+        """Reserve ``size_bytes`` in the main thread's RPC backlog, or return False if that would exceed
+        ``limit``.
+
+        An empty backlog accepts a request of any size. May be called from any thread.
+        """
         with self._rpc_lock:
             waiting = self._waiting_rpc_bytes + size_bytes
             if waiting > limit and self._waiting_rpc_bytes:
@@ -203,7 +213,7 @@ class NodeContext(Parts):
             self._waiting_rpc_bytes -= size_bytes
 
     def enter(self, role: RaftState, leader: tuple[str, str] | None = None) -> None:
-        """Publish the role and who leads; the old leader is forgotten with the old role."""
+        """Publish the new role, and replace the known leader with ``leader``."""
         before = self.state.role
         self._set_leader(leader)
         self.state.role = role
@@ -215,24 +225,27 @@ class NodeContext(Parts):
         self.leadership_news.notify()
 
     def dispute(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
-        """Follow this leader no longer: it goes on without our snapshot, and none of that is committed."""
+        """Stop following a leader whose log diverges from the local snapshot while neither is committed."""
         self.state.leader = None
         snapshot, disputed = self.state.log.snapshot, self._disputed
-        if disputed is None or disputed[1] != snapshot:  # once, and not in every term
+        if disputed is None or disputed[1] != snapshot:  # Log once per snapshot, not once per term.
             self.log.warning(
-                "not following leader=%s: its log goes on without our snapshot of entry %d, and neither is known to be "
-                "committed. That ends when enough servers are there to commit one of them",
+                "not following leader=%s: its log diverges from the local snapshot at index %d, and "
+                "neither is known to be committed. This resolves once a quorum is available to commit one "
+                "of them",
                 shown(request.header.id or request.header.addr),
                 snapshot.index,
             )
         self._disputed = (request.term, snapshot)
 
     def disputes(self, term: int) -> bool:
-        """Whether the leader of ``term`` is one whom we do not follow, as long as we stand on this snapshot."""
+        """Return whether the leader of ``term`` is known to have diverged from the current snapshot."""
         return self._disputed == (term, self.state.log.snapshot)
 
     def heard_leader(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
-        """Note who leads this term, and that we heard from it now; nothing if we dispute it."""
+        """Record the sender as the current leader and update the last contact time, unless its log has
+        diverged.
+        """
         if self.disputes(request.term):
             return
         leader = (request.header.id or request.header.addr, request.header.addr)
@@ -253,16 +266,18 @@ class NodeContext(Parts):
             self._tell_leader()
 
     def _tell_leader(self) -> None:
-        """Let observers see who leads as far as known."""
+        """Notify observers of the current leader."""
         self._told_leader = leader = self.state.leader
         self.notifier.observe(LeaderObservation(*(leader or (None, None))))
 
     def watch_transfer(self, future: RaftFuture[None], target: str, term: int, deadline: float) -> None:
-        """Finish ``future`` by whoever leads next after ``term``: with success if it is ``target``."""
+        """Resolve ``future`` once the leader after ``term`` is known. It succeeds only if that leader is
+        ``target``.
+        """
         self._transfer_watch = _TransferWatch(future, target, term, deadline)
 
     def end_transfer_watch(self, make_error: Callable[[], RaftError] | None) -> None:
-        """The watched transfer has succeeded (None) or failed; nothing if there is none."""
+        """Complete the pending leadership transfer, if any. It succeeds if ``make_error`` is None."""
         watch, self._transfer_watch = self._transfer_watch, None
         if watch is None:
             return
@@ -272,7 +287,7 @@ class NodeContext(Parts):
             self.notifier.fail([watch.future], make_error)
 
     def current_leader(self) -> str | None:
-        """The id of the leader if it was heard within the heartbeat timeout (or is this server)."""
+        """Return the leader's ID if it is this server or made contact within the heartbeat timeout, or None."""
         state = self.state
         leader = state.leader
         if leader is None:
@@ -285,17 +300,17 @@ class NodeContext(Parts):
         return leader[0]
 
     def configurations_changed(self, before: Configurations) -> None:
-        """Say so in the log if the configuration in force is another one than ``before``."""
+        """Log the latest configuration if it differs from the one in ``before``."""
         now = self.state.configurations
         if now.latest_index != before.latest_index:
             members = ", ".join(
                 f"{shown(s.id)}@{shown(s.address)}({s.suffrage.name})" for s in now.latest.servers
             )
-            self.log.info("configuration in force index=%d members=[%s]", now.latest_index, members)
+            self.log.info("configuration changed index=%d members=[%s]", now.latest_index, members)
 
 
 class _TransferWatch(NamedTuple):
-    """A leader told ``target`` to stand and has stepped down: who leads next?"""
+    """A leadership transfer whose outcome is still unknown after the old leader has stepped down."""
 
     future: RaftFuture[None]
     target: str
@@ -304,4 +319,4 @@ class _TransferWatch(NamedTuple):
 
 
 def _not_handed_over(why: str) -> Callable[[], RaftError]:
-    return lambda: TransferFailedError(f"leadership was not handed over as asked: {why}")
+    return lambda: TransferFailedError(f"leadership transfer failed: {why}")

@@ -1,10 +1,9 @@
-"""Says that a disk is nearly full before a write fails for it.
+"""Monitors for a running server's disk space and files.
 
-Looks once a second whether what this server stores can still be found by a restart.
-
-Runs on the ``pyraft-<id>-disk`` thread, which may wait for a disk or for a network that has stalled.
-
-Has a new snapshot taken where somebody deleted those that the log goes on from, while the state is still at hand.
+``DiskSpaceMonitor`` warns that a disk is nearly full before a write fails. ``DirectoryMonitor`` checks once a
+second that a restart would still find the server's files. It runs on its own thread, ``pyraft-<id>-disk``,
+because a stalled disk or network file system can block it. One of its checks is ``SnapshotMonitor``, which
+replaces deleted snapshots while the state is still in memory.
 """
 
 from __future__ import annotations
@@ -19,28 +18,34 @@ from .services import Parts
 if TYPE_CHECKING:
     from .services import NodeLogger
 
-_LOW_SHARE = 20  # of so many parts of a disk one is free ...
-_LOW_BYTES = 1024**3  # ... or this much, where that is less
+_LOW_SHARE = 20  # A disk is nearly full when less than 1/20 of it is free.
+_LOW_BYTES = 1024**3  # On large disks, the threshold is capped at this size.
 _MB = 1_000_000
 
-EVERY = 1.0  # seconds
+EVERY = 1.0  # Seconds.
 
-_AGAIN_AFTER = 30.0  # seconds: a large one takes long, and a full disk may get room
+# Seconds between snapshot attempts. A large snapshot takes time, and a full disk may be cleaned up.
+_AGAIN_AFTER = 30.0
 
 
 class DiskWatch:
-    """Looks at the disks of one server when it is told to; says once that one is nearly full, and that it is over."""
+    """A check that logs once when a disk becomes nearly full and once when it recovers."""
 
     def __init__(self, runtime: Runtime, log: NodeLogger, directories: Iterable[object]) -> None:
         self._runtime = runtime
         self._log = log
-        # A store is the user's, and may mean something else by that name.
+        # A custom store may use its ``directory`` attribute for something other than a path.
         paths = [path for path in directories if isinstance(path, str | os.PathLike)]
         self._directories = sorted({os.fsdecode(path) for path in paths})
         self._low: set[str] = set()
 
     def look(self, snapshot_bytes: int) -> None:
-        """``snapshot_bytes``: of the newest snapshot; the next one needs about as much."""
+        """Check the free space in each directory.
+
+        Args:
+            snapshot_bytes: The size of the latest snapshot, as an estimate of the space that the next one
+                needs.
+        """
         for directory in self._directories:
             room = self._runtime.disk_room(directory)
             if room is None:
@@ -50,15 +55,18 @@ class DiskWatch:
             if free < needed and directory not in self._low:
                 self._low.add(directory)
                 self._log.warning(
-                    "the disk of %s is nearly full: %d MB are free, and there should be %d MB for the log and the next "
-                    "snapshot. Make room: this server stops when a write finds none",
+                    "the disk that holds %s is nearly full: %d MB free, but %d MB are needed for the log "
+                    "and the next snapshot. Free up disk space; the server stops if a write fails",
                     directory,
                     free // _MB,
                     -(-needed // _MB),
                 )
-            elif free > needed + needed // 4 and directory in self._low:  # not at the very limit, to and fro
+            # The margin prevents flapping around the threshold.
+            elif free > needed + needed // 4 and directory in self._low:
                 self._low.remove(directory)
-                self._log.info("the disk of %s has room again: %d MB are free", directory, free // _MB)
+                self._log.info(
+                    "the disk that holds %s has enough space again: %d MB free", directory, free // _MB
+                )
 
 
 class _Stop:
@@ -66,7 +74,7 @@ class _Stop:
 
 
 class DirectoryWatch:
-    """Makes calls that raise when something is wrong."""
+    """A loop that periodically runs checks, each of which raises an exception if it finds a fatal problem."""
 
     def __init__(self, runtime: Runtime, server_id: str, checks: Sequence[Callable[[], None]]) -> None:
         self._runtime = runtime
@@ -74,14 +82,14 @@ class DirectoryWatch:
         self._inbox: Inbox = runtime.inbox(f"{server_id}-disk")
 
     def stop(self) -> None:
-        """Let the thread end.  Any thread."""
+        """Signal the loop to exit. May be called from any thread."""
         self._inbox.put(_Stop())
 
     def run(self) -> None:
-        """The thread's life.
+        """Run the checks until ``stop`` is called.
 
         Raises:
-            StorageError: this server must stop.
+            StorageError: If a check fails. The server must stop.
         """
         while not isinstance(self._inbox.take(self._runtime.now() + EVERY), _Stop):
             for check in self._checks:
@@ -89,7 +97,7 @@ class DirectoryWatch:
 
 
 def checks_of(*parts: object) -> list[Callable[[], None]]:
-    """The method ``check_files`` of those ``parts`` that have one, each once."""
+    """Return the ``check_files`` method of each distinct object in ``parts`` that has one."""
     found = [getattr(part, "check_files", None) for part in {id(part): part for part in parts}.values()]
     return [check for check in found if callable(check)]
 
@@ -99,7 +107,7 @@ class _Store(Protocol):
 
 
 class SnapshotWatch:
-    """Without its snapshot a log that was cut is of no use: the next start would find the state lost."""
+    """A check for deleted snapshots. A server cannot restart from a compacted log without its snapshot."""
 
     def __init__(self, node: Parts, store: _Store, take: Callable[[], None]) -> None:
         self._node = node
@@ -108,7 +116,7 @@ class SnapshotWatch:
         self._ask_at = 0.0
 
     def look(self) -> None:
-        """See to it that there is a snapshot that reaches the log."""
+        """Request a new snapshot if no stored snapshot covers the compacted entries."""
         entries = self._node.state.log
         first = entries.first_index
         needed = first - 1 if first else entries.snapshot.index
@@ -118,8 +126,8 @@ class SnapshotWatch:
         elif now >= self._ask_at:
             self._ask_at = now + _AGAIN_AFTER
             self._node.log.error(
-                "the snapshots of this server were deleted while it was running, and its log, which begins after entry "
-                "%d, is of no use without them: a new one is taken",
+                "the snapshots were deleted while the server was running, and the log is compacted up to "
+                "entry %d, so a restart would fail; taking a new snapshot",
                 needed,
             )
             self._take()

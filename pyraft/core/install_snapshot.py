@@ -1,9 +1,10 @@
-"""A snapshot from the leader, on this server: received on a transport's thread, decided on the main thread.
+"""The receiving side of the InstallSnapshot RPC.
 
-The main thread looks twice: before the first byte, whether the sender may send it at all; and
-once it is durable, whether it is still of use.  In between it goes on answering.
+A transport thread streams the snapshot to disk and consults the main thread twice: before the first byte, to
+check that the sender is a valid leader, and once the snapshot is durable, to install it if it is still
+needed. The main thread keeps serving other requests during the transfer.
 
-Source: Raft paper Figure 13; dissertation §5.3.
+Source: Raft paper, Figure 13; dissertation §5.3.
 """
 
 from __future__ import annotations
@@ -22,18 +23,18 @@ from .rules.replication import went_another_way
 _CHUNK_BYTES = 256 * 1024
 
 Verdict = InstallSnapshotResponse | RaftError | None
-"""What to answer the sender; None: go on."""
+"""The response for the sender, or None to proceed with the transfer."""
 
 
 class SnapshotStep(IncomingRpc):
-    """A question to the main thread about a snapshot; ``stored`` once it is durable here."""
+    """A request for the main thread's decision on a snapshot. ``stored`` is set once the snapshot is durable."""
 
     __slots__ = ("_over", "_verdict", "snapshot", "stored")
 
     def __init__(
         self, node: NodeContext, request: InstallSnapshotRequest, stored: SnapshotMeta | None
     ) -> None:
-        # Not a request of one message, but the main thread treats it like one.
+        # InstallSnapshot is a streaming RPC, but the main thread handles each step like a unary one.
         super().__init__(request, self.go_on)  # type: ignore[arg-type]
         self.snapshot = request
         self.stored = stored
@@ -41,12 +42,12 @@ class SnapshotStep(IncomingRpc):
         self._verdict: Verdict = None
 
     def go_on(self, verdict: Verdict) -> None:
-        """Give the answer.  Never blocks."""
+        """Deliver the decision to the waiting transport thread. Never blocks."""
         self._verdict = verdict
         self._over.set()
 
     def wait(self) -> Verdict:
-        """Block until the main thread, or whoever disposes of its inbox, has answered."""
+        """Block until the main thread decides or the server shuts down."""
         self._over.wait()
         return self._verdict
 
@@ -54,7 +55,7 @@ class SnapshotStep(IncomingRpc):
 def receive_snapshot(
     node: NodeContext, store: SnapshotStore, request: InstallSnapshotRequest, source: SnapshotSource
 ) -> InstallSnapshotResponse | RaftError:
-    """Take in a snapshot.  On a thread of the transport; blocks until it is durable here."""
+    """Receive and install a snapshot. Runs on a transport thread and blocks until the snapshot is durable."""
     verdict = _object_to(request) or _ask_main(node, request, None)
     if verdict is not None:
         return verdict
@@ -67,7 +68,7 @@ def receive_snapshot(
     try:
         meta = _store(node, store, request, source)
     except RaftError as error:
-        node.log.warning("a snapshot from=%s was not received: %s", request.header.id, error)
+        node.log.warning("failed to receive a snapshot from=%s: %s", request.header.id, error)
         return error
     verdict = _ask_main(node, request, meta)
     return verdict if verdict is not None else TransportError("the snapshot was not installed")
@@ -76,7 +77,9 @@ def receive_snapshot(
 def _object_to(request: InstallSnapshotRequest) -> RaftError | None:
     refusal = object_to(request)
     if refusal is None and (not 0 < request.last_log_term <= request.term or request.last_log_index < 1):
-        return TransportError("a snapshot of a term after its sender's own: this request is damaged")
+        return TransportError(
+            "corrupt request: the snapshot's index or term is zero, or its term is higher than the sender's"
+        )
     return refusal
 
 
@@ -89,11 +92,11 @@ def _ask_main(node: NodeContext, request: InstallSnapshotRequest, stored: Snapsh
 def _store(
     node: NodeContext, store: SnapshotStore, request: InstallSnapshotRequest, source: SnapshotSource
 ) -> SnapshotMeta:
-    """Write the stream into a new snapshot, durable on return.
+    """Write the stream to a new snapshot, which is durable on return. On failure, nothing is kept.
 
     Raises:
-        TransportError: the stream broke; nothing is kept.
-        StorageError: the disk did; nothing is kept.
+        TransportError: If the stream fails.
+        StorageError: If the snapshot store fails.
     """
     try:
         sink = store.create(
@@ -114,7 +117,7 @@ def _store(
     except RaftError:
         raise
     except Exception as error:
-        raise StorageError(f"{node.id} could not store the snapshot: {error!r}") from error
+        raise StorageError(f"{node.id} failed to store the snapshot: {error!r}") from error
     return SnapshotMeta(
         sink.id,
         request.last_log_index,
@@ -137,15 +140,15 @@ def _copy(source: SnapshotSource, sink: SnapshotSink) -> None:
 def answer_snapshot(
     node: NodeContext, request: InstallSnapshotRequest, stored: SnapshotMeta | None
 ) -> Verdict:
-    """Decide about a snapshot that is offered, or durable here by now.  Main thread only.
+    """Decide whether to receive a snapshot, or install it if it is already ``stored``. Main thread only.
 
-    The caller is in a role that may follow the sender.
+    The caller must be in a role that can follow the sender.
+
+    Source: Raft paper, Figure 13 (receiver steps 1 and 5 to 8).
 
     Raises:
-        StorageError: the old log could not be dropped; this server must stop.
-        CorruptStoreError: this server stands on a snapshot that its leader has not got.
-
-    Source: Figure 13, receiver steps 1 and 5 to 8.
+        StorageError: If the old log cannot be deleted. The server must stop.
+        CorruptStoreError: If the leader's committed log has diverged from the local snapshot.
     """
     state = node.state
     refusal = _object_to(request) or object_to_stray_leader(node, request)
@@ -157,12 +160,13 @@ def answer_snapshot(
     remember_promises(node)
     node.heard_leader(request)
     if state.ballot.newborn is None and state.has_just_come:
-        # Nothing says what the sender has committed beyond it: an entry of its term will.
+        # The request does not reveal how far the leader has committed beyond the snapshot, so the catch-up
+        # target requires an entry of the leader's term.
         position = LogPosition(request.term, request.last_log_index)
         state.save_ballot(
             ballot_on_refusal(state.ballot, True, request.term, request.last_log_index, position)
         )
-    # At or below our commit index it says nothing new; installing it would take the FSM back.
+    # A snapshot at or below the commit index adds nothing, and installing it would roll back the FSM.
     if request.last_log_index > state.commit_index:
         if stored is None:
             return None
@@ -177,7 +181,7 @@ def _install(node: NodeContext, meta: SnapshotMeta) -> None:
     before = state.configurations
     state.take_snapshot_position(meta)
     node.configurations_changed(before)
-    node.problems.note(OLD_CHANGES, None)  # the log begins behind them
+    node.problems.note(OLD_CHANGES, None)  # The snapshot replaces any unsupported entries.
     node.log.info("installed snapshot=%s index=%d log_ends=%d", meta.id, meta.index, state.log.last.index)
     node.fsm.restore(meta, node.snapshots.opener(meta))
     grow_up(node)

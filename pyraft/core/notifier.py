@@ -1,7 +1,7 @@
-"""The thread that finishes futures on behalf of the main thread, which runs no user code.
+"""The thread that completes futures and notifies observers on behalf of the main thread.
 
-A future's callbacks are user code: they run here, or on the FSM thread for apply,
-barrier and read futures.
+The main thread must never run user code, such as a future's callbacks. Callbacks run on this thread, except
+those of apply, barrier and read futures, which run on the FSM thread.
 """
 
 from __future__ import annotations
@@ -36,61 +36,61 @@ class _Stop:
 
 
 class Notifier:
-    """Owns the ``pyraft-<id>-notify`` thread's inbox.  Its methods never block."""
+    """The work queue of the ``pyraft-<id>-notify`` thread. Enqueuing work never blocks."""
 
     def __init__(self, runtime: Runtime, server_id: str) -> None:
         self._inbox: Inbox = runtime.inbox(f"{server_id}-notify")
         self._abandoned = False
         self._runtime = runtime
-        self._observers: tuple[Observer, ...] = ()  # replaced whole, under the lock
+        self._observers: tuple[Observer, ...] = ()  # Replaced under the lock and never mutated.
         self._lock = runtime.lock()
-        self._current: Any = None  # what is being finished, for whoever takes over
+        self._current: Any = None  # The event in progress, so that abandon() can complete it.
 
     def resolve(self, future: RaftFuture[Any], value: Any = None) -> None:
-        """Finish ``future`` with ``value`` on the notify thread."""
+        """Resolve ``future`` with ``value`` on the notify thread."""
         self._inbox.put(_Resolved(future, value))
 
     def fail(self, futures: Iterable[RaftFuture[Any]], make_error: Callable[[], BaseException]) -> None:
-        """Finish each future with an error of its own, so that no two threads share a traceback."""
+        """Fail each future with its own exception instance, so that threads never share a traceback."""
         waiting = list(futures)
         if waiting:
             self._inbox.put(_Failed(waiting, make_error))
 
     def fail_one(self, future: RaftFuture[Any], error: BaseException) -> None:
-        """Finish ``future`` with ``error``, which nobody else gets."""
+        """Fail ``future`` with ``error``, which must not be used for any other future."""
         self._inbox.put(_Failed([future], lambda: error))
 
     def observe(self, observation: Observation) -> None:
-        """Let every observer see ``observation``."""
+        """Deliver ``observation`` to all registered observers."""
         if self._observers:
             self._inbox.put(_Observed(observation))
 
     def register(self, observer: Observer) -> None:
-        """Let ``observer`` see what is observed from now on."""
+        """Start delivering observations to ``observer``."""
         with self._lock:
             observer.begin(self, self._runtime)
             if observer not in self._observers:
                 self._observers = (*self._observers, observer)
 
     def deregister(self, observer: Observer) -> None:
-        """Let ``observer`` see no more; nothing if it is not registered."""
+        """Stop delivering observations to ``observer``. Does nothing if it is not registered."""
         with self._lock:
             self._observers = tuple(known for known in self._observers if known is not observer)
             observer.end(self)
 
     def end_observers(self) -> None:
-        """The server stops: nothing more is observed."""
+        """Deregister all observers at shutdown."""
         for observer in self._observers:
             self.deregister(observer)
 
     def stop(self) -> None:
-        """Let the thread end once it has done what was asked before."""
+        """Signal the thread to exit after it finishes the work already queued."""
         self._inbox.put(_Stop())
 
     def run(self) -> None:
-        """The thread's life.  What is asked for after the end is done on the asking thread."""
+        """Process events until stopped. After that, futures are completed on the thread that submits them."""
         try:
-            while not self._abandoned:  # then the stop is gone from the inbox as well
+            while not self._abandoned:  # abandon() drains the inbox, including the stop event.
                 event = self._inbox.take()
                 if isinstance(event, _Stop):
                     return
@@ -107,21 +107,22 @@ class Notifier:
         for observer in self._observers:
             try:
                 observer.offer(observation)
-            except BaseException:  # SystemExit, too: the thread is not the filter's to end
-                _log.exception("an observer's filter failed; nobody else is affected")
+            except BaseException:  # Includes SystemExit: a filter must not terminate this thread.
+                _log.exception("an observer's filter raised an exception; other observers are not affected")
 
     def abandon(self) -> None:
-        """Take over from a thread that is stuck in a callback: finish here what it still had.
+        """Complete the pending futures on the calling thread because the notify thread is stuck in a
+        callback.
 
-        Runs callbacks, so it may get stuck as well: call it on a thread that may.
+        This method runs callbacks and can get stuck too, so call it on a thread that may block indefinitely.
         """
         self._abandoned = True
         left: list[Any] = [self._current]
         self._inbox.close(left.append)
-        # First everybody who waits, and only then the callbacks, any of which may never return.
+        # Wake all waiters before running any callback, because a callback may never return.
         finished = []
         seen = 0
-        while seen < len(left):  # what is asked for meanwhile lands here too
+        while seen < len(left):  # Events submitted in the meantime are appended to this list.
             finished += _finish_quietly(left[seen])
             seen += 1
         self._inbox.close(_finish)
@@ -130,7 +131,8 @@ class Notifier:
             seen += 1
         for future in finished:
             future.run_callbacks()
-        for event in left[seen:]:  # of a thread that had looked before the second close
+        # Added by a thread that obtained the old handler before the second close().
+        for event in left[seen:]:
             _finish(event)
 
 
@@ -143,7 +145,7 @@ def _finish(event: Any) -> None:
 
 
 def _finish_quietly(event: Any) -> list[RaftFuture[Any]]:
-    """As ``_finish``, without callbacks; return the futures that were finished here."""
+    """Complete the event's futures without running callbacks, and return those that this call completed."""
     if isinstance(event, _Resolved):
         return [event.future] if event.future.try_finish_quietly(event.value, None) else []
     if isinstance(event, _Failed):

@@ -1,13 +1,15 @@
-"""Linearizable reads on any member: whoever asks gets the leader's read index, and waits for the FSM.
+"""Linearizable reads on any member, using the leader's read index.
 
-Runs on the ``pyraft-<id>-read`` thread.  What waits when a round begins shares it; what
-comes later shares the next one, because a round proves nothing about questions that were
-asked after it began.  Calls to another server are made on the ``pyraft-<id>-call`` thread, so
-that each read ends at its own deadline, whatever the question that it shares waits for.
+A read obtains a read index from the leader and waits until the local FSM has applied it. The
+``pyraft-<id>-read`` thread batches reads into rounds. A read that arrives during a round must wait for the
+next one, because the current round's index may predate a write that completed before the read arrived.
+Requests to a remote leader run on the ``pyraft-<id>-call`` thread, so that each read can time out at its own
+deadline while the shared request is still in flight.
+
+``StateRead`` additionally runs a user function on the FSM thread, between two commands, once the index is
+applied.
 
 Source: dissertation §6.4.
-
-Reads of the state machine between two commands: a function of the user's, on the thread that applies them.
 """
 
 from __future__ import annotations
@@ -30,19 +32,22 @@ from .state.events import ReadIndexAsked
 from .state.node_state import RaftState
 
 _PAUSE = 0.02
-"""Seconds between two tries while nobody leads."""
+"""Seconds to wait before retrying a failed round, for example while there is no leader."""
 _LONG_READ = 10.0
-"""Seconds after which a function that reads the state is said to hold up the commands."""
+"""Seconds that a read function may run before a warning is logged."""
 
-_UNCONFIRMED = "no leader confirmed a read index; is there one, and can it reach a majority?"
-_BEHIND = "the read index is confirmed, and the FSM has not applied it yet; wait longer, or read elsewhere"
-_RUNNING = "its function has been called, and has not returned yet: it holds up all commands of this server"
+_UNCONFIRMED = "no leader confirmed a read index; check that there is a leader and that it can reach a quorum"
+_BEHIND = (
+    "the read index is confirmed, but the FSM has not applied it yet; increase the timeout or read "
+    "from another server"
+)
+_RUNNING = "the read function has not returned yet and is blocking all commands on this server"
 
 _LATER = CO_COROUTINE | CO_GENERATOR | CO_ASYNC_GENERATOR
 
 
 class _Read(NamedTuple):
-    future: RaftFuture[Any]  # its result is the read index, or what a StateRead makes of it
+    future: RaftFuture[Any]  # Resolves to the read index or, for a StateRead, to the function's result.
     deadline: float
 
 
@@ -66,44 +71,44 @@ class _Stop:
 
 
 class Reader:
-    """Owns the inboxes of the read thread and of the one that calls.  ``ask`` and ``stop`` never block."""
+    """The state of the read thread and the call thread. ``submit`` and ``stop`` never block."""
 
     def __init__(self, node: Parts) -> None:
         self._node = node
         self._inbox: Inbox = node.runtime.inbox(f"{node.id}-read")
         self._questions: Inbox = node.runtime.inbox(f"{node.id}-call")
-        self._waiting: list[_Read] = []  # for the next round
-        self._asking: list[_Read] = []  # those whose question is under way
-        self._confirmed: list[_Read] = []  # the FSM has still to get there
-        self._soonest = inf  # no read that is left has an earlier deadline
-        self._look_at = inf  # when to look whether a function that reads the state returns
-        self._has_failed = False  # the latest round
+        self._waiting: list[_Read] = []  # Reads waiting for the next round.
+        self._asking: list[_Read] = []  # Reads in the current round.
+        self._confirmed: list[_Read] = []  # Reads waiting for the FSM to apply their index.
+        self._soonest = inf  # A lower bound on the deadlines of all pending reads.
+        self._look_at = inf  # When to check next for slow read functions.
+        self._has_failed = False  # Whether the last round failed.
         self._stopping = False
 
-    # -- any thread ----------------------------------------------------------------------------
+    # -- Any thread --
 
     def ask(self, future: RaftFuture[Any], deadline: float | None) -> None:
-        """Finish ``future`` with a read index once the FSM has applied it."""
+        """Resolve ``future`` with a read index once the FSM has applied that index."""
         self._inbox.put(_Read(future, inf if deadline is None else deadline))
 
     def ask_again(self, futures: Sequence[RaftFuture[int]]) -> None:
-        """Get another read index for ``futures``: what they had is of no use."""
+        """Request a new read index for ``futures``, whose previous index is no longer valid."""
         self._inbox.put(_Again(futures))
 
     def stop(self) -> None:
-        """Let the threads end; what waits is failed."""
+        """Signal both threads to exit. Pending reads fail."""
         self._inbox.put(_Stop())
         self._questions.put(_Stop())
 
     def abandon(self) -> None:
-        """The thread was never started: fail what waits for it."""
+        """Fail the pending reads if the read thread was never started."""
         self._stopping = True
         self.run()
 
-    # -- the thread that may be blocked ----------------------------------------------------------
+    # -- Call thread --
 
     def call(self) -> None:
-        """The thread's life: it asks other servers, while reads come and run out of time."""
+        """Send ReadIndex requests to the leader until stopped. Blocking here does not delay the read thread."""
         while isinstance(question := self._questions.take(), _Question):
             patience = question.until - self._node.runtime.now()
             request = ReadIndexRequest(self._node.header)
@@ -115,10 +120,10 @@ class Reader:
                 result = error
             self._inbox.put(_Answer(question.round, result))
 
-    # -- the read thread -----------------------------------------------------------------------
+    # -- Read thread --
 
     def run(self) -> None:
-        """The thread's life."""
+        """Run rounds and expire reads until stopped."""
         try:
             while not self._stopping:
                 self._take(self._wake_at())
@@ -135,12 +140,14 @@ class Reader:
 
     def _wake_at(self) -> float | None:
         soonest = min(self._soonest, self._look_at)
-        if self._waiting:  # they came during a round, or it failed
+        if self._waiting:  # These reads arrived during the last round, or that round failed.
             soonest = min(soonest, self._node.runtime.now() + (_PAUSE if self._has_failed else 0))
         return None if soonest == inf else soonest
 
     def _take(self, until: float | None) -> _Answer | None:
-        """Take in what has come, waiting for it at most ``until``; return an answer if there is one."""
+        """Drain the inbox, waiting no longer than ``until`` for the first event. Return early with a round's
+        result.
+        """
         event = self._inbox.take(until)
         now = self._node.runtime.now()
         while event is not None:
@@ -154,17 +161,19 @@ class Reader:
             else:
                 self._waiting.append(event)
                 self._soonest = min(self._soonest, event.deadline)
-            event = self._inbox.take(now)  # all that is there, and then on
+            event = self._inbox.take(now)  # Does not block.
         return None
 
     def _reads_of(self, futures: Sequence[RaftFuture[int]]) -> list[_Read]:
-        """The reads of ``futures``, which were confirmed before."""
+        """Remove the reads for ``futures`` from the confirmed list, and return those that are still pending."""
         deadlines = {id(read.future): read.deadline for read in self._confirmed}
         self._confirmed = [read for read in self._confirmed if read.future not in futures]
         return [_Read(future, deadlines.get(id(future), inf)) for future in futures if not future.done()]
 
     def _round(self) -> None:
-        """One question to the leader for all that wait; they go on waiting if it fails."""
+        """Request one read index for all waiting reads. After a transient failure, they wait for the next
+        round.
+        """
         self._asking, self._waiting = self._waiting, []
         began = self._node.runtime.measured()
         result = self._ask_leader()
@@ -178,7 +187,10 @@ class Reader:
                 self._look_at = self._node.runtime.now() + _LONG_READ
         elif isinstance(result, UnsupportedProtocolError):
             futures = [read.future for read in reads]
-            text = f"the leader cannot tell a read index (is it a Go server?): {result}"
+            text = (
+                "the leader does not support ReadIndex requests (it may be a hashicorp/raft server): "
+                f"{result}"
+            )
             self._node.notifier.fail(futures, lambda: UnsupportedProtocolError(text))
         else:
             self._waiting = reads + self._waiting
@@ -186,8 +198,8 @@ class Reader:
 
     def _ask_leader(self) -> int | RaftError:
         node, this_round = self._node, object()
-        # As long as anybody has time: cut to the least patient, no question would ever be answered where
-        # such reads keep coming.
+        # Use the latest deadline. With the earliest, a steady stream of reads with short timeouts would abort
+        # every round before its response arrives.
         most_patient = max(read.deadline for read in self._asking)
         until = min(node.runtime.now() + node.config.election_timeout, most_patient)
         leader = node.state.leader
@@ -201,7 +213,7 @@ class Reader:
         return result if isinstance(result, int | RaftError) else self._index_in(result)
 
     def _answer_to(self, this_round: object, until: float) -> int | Response | RaftError:
-        """Wait for it while a read is left that wants it; meanwhile others come, or run out of time."""
+        """Wait for the round's result while any read still needs it, accepting and expiring reads meanwhile."""
         while self._asking and not self._stopping:
             answer = self._take(min(until, self._soonest))
             if answer is not None and answer.round is this_round:
@@ -209,22 +221,21 @@ class Reader:
             self._expire_late()
             if self._node.runtime.now() >= until:
                 break
-        return ReadTimeoutError("no answer in time")
+        return ReadTimeoutError("timed out waiting for the leader's response")
 
     def _index_in(self, answer: Response) -> int | RaftError:
         if not isinstance(answer, ReadIndexResponse):
-            return ReadTimeoutError("the leader answered something else")
+            return ReadTimeoutError("the leader sent an unexpected response type")
         snapshot = self._node.state.log.snapshot
         if answer.index <= snapshot.index and answer.term > snapshot.term:
-            # A leader reads behind an entry of its own term. If our snapshot goes further, it went on without that one.
-            return ReadTimeoutError(
-                "this server stands on a snapshot from outside that the leader has not got"
-            )
+            # A read index is at or after an entry of the leader's own term. If the local snapshot covers that
+            # index with an older term, the leader's log has diverged from it.
+            return ReadTimeoutError("this server has a user-restored snapshot that the leader does not have")
         return answer.index
 
     def _expire_late(self) -> None:
         if self._node.runtime.now() < self._soonest:
-            return  # it comes here for every read, of which there may be thousands
+            return  # Avoid scanning the lists: this runs for every read, and thousands may be pending.
         self._waiting = self._expire(self._waiting, _UNCONFIRMED)
         self._asking = self._expire(self._asking, _UNCONFIRMED)
         running = [read for read in self._confirmed if _began(read) is not None]
@@ -237,7 +248,7 @@ class Reader:
         self._soonest = min((read.deadline for read in left), default=inf)
 
     def _look_for_long_reads(self) -> None:
-        """Say so if a function that reads the state does not return: commands wait for it."""
+        """Log a warning for each read function that has blocked the FSM thread for too long."""
         if self._look_at == inf or (now := self._node.runtime.now()) < self._look_at:
             return
         reads = [read.future for read in self._confirmed if isinstance(read.future, StateRead)]
@@ -245,17 +256,17 @@ class Reader:
         for read in reads:
             if read.began is not None and now - read.began >= _LONG_READ:
                 self._node.log.warning(
-                    "the function %s, given to read(), has been running for %.0f s, and no command is applied "
-                    "meanwhile: let it copy what it needs, and compute afterwards",
+                    "the function %s passed to read() has been running for %.0f s and is blocking all "
+                    "commands. Copy the data in the function and process it afterward",
                     read.function,
                     now - read.began,
                 )
 
     def _expire(self, reads: list[_Read], why: str) -> list[_Read]:
-        """Fail those that have waited for too long; return the others."""
+        """Fail the reads whose deadline has passed, and return the rest."""
         now = self._node.runtime.now()
         late = [read.future for read in reads if read.deadline <= now]
-        text = f"{self._node.id} cannot serve this read in time: {why}"
+        text = f"read timed out on {self._node.id}: {why}"
         self._node.notifier.fail(late, lambda: ReadTimeoutError(text))
         return [read for read in reads if read.deadline > now]
 
@@ -267,23 +278,23 @@ class Reader:
 
 
 def _began(read: _Read) -> float | None:
-    """When its function was called, if it has one and that has happened."""
+    """Return the time at which the read's function was called, or None if it has none or has not started."""
     return read.future.began if isinstance(read.future, StateRead) else None
 
 
 class StateRead(RaftFuture[Any]):
-    """Resolves to what ``function`` returns or raises, once the read index that it is finished with is applied.
+    """A future that calls a read function once its read index is applied, and resolves to the outcome.
 
     Attributes:
-        function: what is called, for messages.
-        began: the instant at which it was called, None before.
+        function: The function's name, for use in messages.
+        started_at: The time at which the function was called, or None before that.
     """
 
     def __init__(self, runtime: Runtime, runner: FsmRunner, fsm: FSM, function: Callable[..., Any]) -> None:
-        """Prepare.
+        """Validate ``function`` and bind it to ``fsm``.
 
         Raises:
-            ConfigError: ``function`` cannot be called, or would not run there and then.
+            ConfigError: If ``function`` is not callable, or is a coroutine or generator function.
         """
         super().__init__(runtime)
         self._call = _bound(function, fsm)
@@ -292,15 +303,15 @@ class StateRead(RaftFuture[Any]):
         self.began: float | None = None
 
     def try_set_result(self, value: Any) -> bool:
-        """Call the function and finish with what comes of it.  FSM thread only, between two commands."""
+        """Call the function and complete with its result or exception. FSM thread only, between two commands."""
         if self.done():
-            return False  # it took too long to get here: nobody wants it any more
+            return False  # The read has already timed out.
         self._runner.calling = "read"
         self.began = self._runtime.now()
         try:
             result = _at_once(self._call())
-        except BaseException as error:  # SystemExit, too: the thread is not the function's to end
-            # Without this frame, which would keep the future that keeps the error.
+        except BaseException as error:  # Includes SystemExit: the function must not terminate the FSM thread.
+            # Drop this frame from the traceback to avoid a reference cycle (frame, future, exception).
             return self.try_set_exception(
                 error.with_traceback(error.__traceback__ and error.__traceback__.tb_next)
             )
@@ -310,16 +321,17 @@ class StateRead(RaftFuture[Any]):
 
 
 def _bound(function: Callable[..., Any], fsm: FSM) -> Callable[[], Any]:
-    """``function`` with the state machine as its argument, unless it needs none."""
+    """Return a callable that passes ``fsm`` to ``function``, unless the function needs no argument."""
     if not callable(function):
         raise ConfigError(
-            f"read({function!r}): this is no function. Pass one that reads the state, as read(lambda fsm: fsm.total)"
+            f"read() requires a callable, got {function!r}. Pass a function that reads the state, such as "
+            "read(lambda fsm: fsm.total)"
         )
     code = getattr(function, "__code__", None)
     if code is not None and code.co_flags & _LATER:
         raise ConfigError(
-            f"read({function!r}): it would not run between two commands, but when somebody awaits it or takes from it. "
-            f"Write it without async and yield"
+            f"read() requires a plain function, got {function!r}. A coroutine or generator would run when "
+            "it is awaited or iterated, not between two commands; remove async and yield"
         )
     return function if _needs_nothing(function) else lambda: function(fsm)
 
@@ -327,9 +339,10 @@ def _bound(function: Callable[..., Any], fsm: FSM) -> Callable[[], Any]:
 def _needs_nothing(function: Callable[..., Any]) -> bool:
     try:
         parameters = signature(function).parameters.values()
-    except (TypeError, ValueError):  # some that are written in C have none that Python could tell
+    except (TypeError, ValueError):  # Some functions implemented in C have no signature.
         return False
-    if not hasattr(function, "__code__"):  # list and alike take something, and can do without
+    # Callables such as list have an optional parameter and should get the FSM.
+    if not hasattr(function, "__code__"):
         return not parameters
     return all(p.default is not p.empty or p.kind is p.VAR_KEYWORD for p in parameters)
 
@@ -338,7 +351,7 @@ def _at_once(result: Any) -> Any:
     if isinstance(result, Generator | Coroutine | AsyncGenerator):
         result.close() if not isinstance(result, AsyncGenerator) else None
         raise ConfigError(
-            f"the function given to read() returned a {type(result).__name__}, which reads the state only later, while "
-            f"commands change it: return a value, as list(...) makes one"
+            f"the function passed to read() returned a {type(result).__name__}, which would read the state "
+            "later, while commands modify it. Return a computed value instead, for example with list(...)"
         )
     return result

@@ -1,15 +1,17 @@
-"""Reads that ask nobody: while a majority has promised to elect nobody else, this leader is the only one.
+"""Lease reads: linearizable reads that the leader serves without contacting its peers.
 
-On whatever thread asks; nothing here blocks.  The main thread and the heartbeats' threads change what is looked at, so
-the order of the looks counts: the clock is read after the question came, and at that instant this server was the only
-leader; what is acknowledged later need not be in the answer.
+While a quorum of voters has granted a lease (rules/read_lease.py), no other leader can be elected.
+
+The leader's checks run on the caller's thread and never block. The main thread and the heartbeat threads
+update the same state concurrently, so the order of the reads matters. The clock is read after the request
+arrives, and the checks establish that this server was the only leader at that instant. The result need not
+include writes that are acknowledged later.
+
+A follower grants a lease if ``Config.lease_reads`` is enabled and the leader requests one. It honors an
+active grant regardless of that setting and for every candidate, including a transfer target and itself. If
+lease reads are disabled and no grant can be active, the follower's functions do nothing.
 
 Source: dissertation §6.4.1.
-
-Promises to elect nobody else (rules/leases.py), as the handlers of requests and the candidate use them.
-
-A server gives them where ``Config.lease_reads`` is on and its leader asks; it keeps them wherever it has given one,
-whoever asks for a vote: also one whom somebody told to stand, and itself.  Without either nothing here does anything.
 """
 
 from __future__ import annotations
@@ -24,28 +26,30 @@ from .state.leadership import Leadership
 
 
 def index_by_lease(node: NodeContext) -> int | None:
-    """The read index if this server leads for certain and its FSM is there; None: ask the others."""
+    """Return a read index that the FSM has applied, or None if the read must be confirmed by a quorum."""
     leadership = node.leadership
     if leadership is None or not node.config.lease_reads:
         return None
-    # Before the index is taken: the one that a new leader begins with may lack acknowledged writes, and its first
-    # commit may come at any moment.
+    # Read this flag before the commit index. A new leader's initial commit index may not cover all
+    # acknowledged writes. In the opposite order, its first commit could fall between the two reads and
+    # validate the stale index.
     was_readable = leadership.is_readable
     commit = leadership.commit_index
     if node.fsm.applied_index < commit or not has_lease(node, leadership):
         return None
-    # Last: a restore may begin meanwhile, and the FSM may still be busy with one that was given up.
+    # Check these last: a user restore may have started meanwhile, or the FSM may still hold the state of an
+    # aborted one.
     return commit if was_readable and leadership.is_readable and not node.fsm.is_on_trial else None
 
 
 def leads_by_lease(node: NodeContext) -> bool:
-    """Whether this server leads for certain; if not, the others have to say it."""
+    """Return whether a valid lease proves that this server is the leader. If not, a quorum must confirm it."""
     leadership = node.leadership
     return leadership is not None and has_lease(node, leadership)
 
 
 def has_lease(node: NodeContext, leadership: Leadership) -> bool:
-    """Whether nobody else can have been elected by now."""
+    """Return whether the lease is valid, which means that no other leader can have been elected yet."""
     if not node.config.lease_reads:
         return False
     now = node.runtime.through_sleep()
@@ -58,12 +62,16 @@ def has_lease(node: NodeContext, leadership: Leadership) -> bool:
         leadership.lease = (configurations, until)
         if now >= until:
             return False
-    # Last: before this server helps another one into office, or changes who votes, it says so here.
+    # Read these last: the main thread updates them before it votes for another server, transfers leadership
+    # or changes the voters.
     return leadership.alive and not leadership.is_lease_over and node.state.configurations is configurations
 
 
 def promise_for(node: NodeContext, request: AppendEntriesRequest) -> int:
-    """For how many milliseconds this server elects nobody but the leader whose heartbeat it answers.  Any thread."""
+    """Handle the lease field of a heartbeat, and return the granted duration in milliseconds, or 0.
+
+    May be called from any thread.
+    """
     promise = node.promise
     if promise is None:
         return 0
@@ -72,18 +80,20 @@ def promise_for(node: NodeContext, request: AppendEntriesRequest) -> int:
     if request.lease != ASKS_FOR_LEASE or not node.config.lease_reads:
         return 0
     leader = request.header.id or request.header.addr
-    # Not state.last_contact: another thread may put an instant there that is before the leader asked.
+    # Do not use state.last_contact. Another thread may overwrite it with a time from before the leader sent
+    # this request, and the grant would then expire too early.
     now = node.runtime.now()
     return int(1000 * promise.give(leader, request.term, now, node.config.heartbeat_timeout))
 
 
 def remember_promises(node: NodeContext) -> None:
-    """Before the first promise: let the disk know how long one may last, so that a restart keeps it.  Main thread.
+    """Persist the maximum grant duration before any lease is granted, so that a restart honors the grant.
 
-    Where the setting is off again, forget that once the last one is over: older versions cannot read it.
+    If lease reads have been disabled, clear the value once the last grant has expired, because older versions
+    cannot read a record that contains it. Main thread only.
 
     Raises:
-        StorageError: that is not durable; this server must stop.
+        StorageError: If the write fails. The server must stop.
     """
     ballot, config = node.state.ballot, node.config
     if config.lease_reads:
@@ -94,28 +104,32 @@ def remember_promises(node: NodeContext) -> None:
 
 
 def is_free_to_elect(node: NodeContext, candidate: str) -> bool:
-    """Whether no promise stands against ``candidate``.  Main thread."""
+    """Return whether the read lease allows this server to help elect ``candidate``. Main thread only."""
     if node.promise is None:
         return True
-    if node.leadership is not None:  # a leader counts its own vote as promised
+    if node.leadership is not None:  # A leader counts itself in the quorum that grants its lease.
         return node.leadership.is_lease_over or not node.config.lease_reads
     return not node.promise.binds(candidate)
 
 
 def begin_electing(node: NodeContext, candidate: str) -> bool:
-    """As ``is_free_to_elect``; if so, no promise is given until ``end_electing``."""
+    """Return ``is_free_to_elect`` and, if it is True, suspend new grants until ``end_vote`` is called."""
     if node.promise is None:
         return True
     return is_free_to_elect(node, candidate) and node.promise.begin_electing(candidate)
 
 
 def end_electing(node: NodeContext) -> None:
-    """The ballot is on the disk, or nothing came of it."""
+    """Allow new grants again after the vote has been persisted or denied."""
     if node.promise is not None:
         node.promise.end_electing()
 
 
 def without_promise(node: NodeContext, ballot: Ballot) -> Ballot:
-    """``ballot`` of a server that is free: what it promised before is over, only later promises are to come."""
+    """Return ``hard_state`` with the maximum grant duration reset to match the current settings.
+
+    Call this only when earlier grants no longer bind this server, so that the value must cover only future
+    grants.
+    """
     bound_for = node.config.heartbeat_timeout if node.config.lease_reads else 0.0
     return ballot if ballot.bound_for == bound_for else replace(ballot, bound_for=bound_for)

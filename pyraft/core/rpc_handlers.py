@@ -1,12 +1,10 @@
-"""Answers to the RPCs of other servers.  Main thread only, in every role.
+"""Handlers for RPCs from other servers, shared by all roles. Main thread only, unless noted otherwise.
 
-Each handler reads in the order decide, persist, reply.  A handler that raises sends no
-reply: an answer we cannot stand behind is worse than silence.
+Each handler decides, persists, and only then responds. If a handler raises an exception, no response is sent:
+Raft tolerates a lost response, but not a vote or acknowledgment that is not durable.
 
-The file is long because what a server promises to others, in votes and in entries, is to be read in one place; the
-rules that it goes by are in ``rules``.
-
-Who sent a request that has no id in it: hashicorp/raft names only the address before 1.3.7.
+All code that grants votes or acknowledges entries is in this module, so that it can be reviewed together. The
+pure decision functions are in ``rules``.
 """
 
 from __future__ import annotations
@@ -58,41 +56,45 @@ from .rules.election import (
 from .rules.replication import agreement_bound, count_already_stored, is_contiguous, went_another_way
 from .state.node_state import NodeState, RaftState
 
-# Texts that Go servers know.
+# These texts are part of the protocol and must match those of hashicorp/raft.
 VERSION_TEXT = "operation not supported with current protocol version"
 UNEXPECTED_TEXT = "unexpected command"
 
 OLD_CHANGES = "old changes"
-"""Under this topic it is a problem that a leader has entries which this server does not take."""
+"""The problem topic for deprecated membership entries, which this server rejects."""
 
 R = TypeVar("R", bound=Request | InstallSnapshotRequest)
 
 
 def check_version(header: RpcHeader) -> UnsupportedProtocolError | None:
-    """The error to answer a request of a protocol version that this server does not speak."""
+    """Return an error if the request's protocol version is unsupported, or None."""
     if OLDEST_ACCEPTED_PROTOCOL_VERSION <= header.protocol_version <= PROTOCOL_VERSION:
         return None
     return UnsupportedProtocolError(VERSION_TEXT)
 
 
 def object_to(request: Request | InstallSnapshotRequest) -> UnsupportedProtocolError | TransportError | None:
-    """The error to answer what no server may act upon, whatever its role: a leader would step down for it."""
+    """Return an error if the request is invalid in every role, or None.
+
+    This check must come before the term is examined, or an invalid request could make a leader step down.
+    """
     refusal = check_version(request.header)
     if refusal is not None:
         return refusal
     if getattr(request, "term", 0) > LAST_TERM:
-        return TransportError("the term is beyond all bounds: this request is damaged")
+        return TransportError("corrupt request: the term is out of range")
     return None
 
 
 def object_to_stray_leader(
     node: NodeContext, request: Request | InstallSnapshotRequest
 ) -> TransportError | None:
-    """The error to answer the leader of another cluster, which was given the address of this server."""
+    """Return an error if the sender leads another cluster that was given this server's address, or None."""
     header = request.header
     sender = header.id or header.addr
     latest, committed = node.state.configuration, node.state.configurations.committed
-    # Whose removal is not committed may yet win an election among servers that have not heard of it.
+    # Also check the committed configuration. A server whose removal is uncommitted can still be elected by
+    # servers that have not received that entry.
     if is_member(latest, sender, header.addr) or (
         committed.servers and is_member(committed, sender, header.addr)
     ):
@@ -101,19 +103,22 @@ def object_to_stray_leader(
     if (sender, header.addr) != node.foreign_leader and not is_stray_leader(leader, sender):
         return None
     error = TransportError(
-        f"{sender} at {header.addr} is no member of the cluster of {node.id}, whose leader is {leader or 'not known'}: "
-        f"was the address of {node.id} given to two clusters?"
+        f"{sender} at {header.addr} is not a member of the cluster of {node.id} (leader: "
+        f"{leader or 'unknown'}). Check whether two clusters use the address of {node.id}"
     )
-    if node.stray_leader != sender:  # it sends heartbeats, too
+    if node.stray_leader != sender:  # Log once, not for every heartbeat.
         node.stray_leader = sender
-        node.log.error("refused a leader: %s", error, extra={"unknown_leader": (node.id, sender)})
+        node.log.error("rejected a leader: %s", error, extra={"unknown_leader": (node.id, sender)})
     return error
 
 
 def refuse_foreign_leader(
     node: NodeContext, request: AppendEntriesRequest | InstallSnapshotRequest
 ) -> TransportError:
-    """The error to answer one whose log shows that it leads another cluster; it is not heard again."""
+    """Record that the sender's log belongs to another cluster, and return the error to respond with.
+
+    Later requests from this sender are rejected too.
+    """
     node.state.leader = None
     header = request.header
     node.foreign_leader = (header.id or header.addr, header.addr)
@@ -125,10 +130,10 @@ def refuse_foreign_leader(
 def answer_request(
     node: NodeContext, request: Request
 ) -> Response | UnsupportedProtocolError | TransportError:
-    """Decide, persist, and return the answer.
+    """Handle ``request`` and return the response, after persisting any state that it depends on.
 
     Raises:
-        StorageError: what the answer would promise is not durable, so there is none.
+        StorageError: If the state cannot be persisted. No response may be sent.
     """
     refusal = object_to(request)
     if refusal is not None:
@@ -142,7 +147,7 @@ def answer_request(
         node.notifier.observe(request)
         return on_request_pre_vote(node, request)
     if isinstance(request, StandingRequest):
-        if request.header.id == node.id:  # see roles/doubles.py
+        if request.header.id == node.id:  # The duplicate ID check relies on this count; see roles/probes.py.
             node.heard_itself += 1
         return on_standing(node)
     return TransportError(UNEXPECTED_TEXT)
@@ -151,22 +156,22 @@ def answer_request(
 def on_append_entries(
     node: NodeContext, request: AppendEntriesRequest
 ) -> AppendEntriesResponse | TransportError:
-    """Take over the leader's entries where our log agrees with its log.
+    """Append the leader's entries if the local log matches the leader's at the previous entry.
 
-    The caller is in a role that may follow ``request``'s leader (a leader or candidate of an
-    older term has given up its role first).
+    The caller must be in a role that can follow the sender. A leader or candidate of an older term steps down
+    first.
+
+    Source: Raft paper, Figure 2 (AppendEntries RPC, receiver steps 1 to 5).
 
     Raises:
-        StorageError: the entries are not durable, so the leader must not count us.
-        CorruptStoreError: the leader asks us to replace an entry that we have committed.
-
-    Source: Figure 2, AppendEntries RPC, receiver steps 1-5.
+        StorageError: If the entries cannot be persisted. They must not be acknowledged.
+        CorruptStoreError: If the leader tries to overwrite a committed entry.
     """
     state = node.state
     refusal = object_to_stray_leader(node, request)
     if refusal is not None:
         return refusal
-    if request.term < state.ballot.term:  # step 1
+    if request.term < state.ballot.term:  # Step 1.
         return _append_reply(node, success=False)
     state.adopt_term(request.term)
     remember_promises(node)
@@ -175,11 +180,11 @@ def on_append_entries(
     if is_heartbeat and node.disputes(request.term):
         return _refuse_disputed(node)
     if not is_contiguous(request.prev_log_entry, request.prev_log_term, request.entries, request.term):
-        return TransportError("the entries do not follow each other: this request is damaged")
+        return TransportError("corrupt request: the entries are not consecutive")
 
     if not is_heartbeat and _went_another_way(state, request, request.prev_log_entry + len(request.entries)):
         return refuse_stranded(node, request, _went_another_way(state, request, request.leader_commit_index))
-    if not is_heartbeat and not _holds_prev(state, request):  # step 2
+    if not is_heartbeat and not _holds_prev(state, request):  # Step 2.
         return _refuse_prev(node, request)
 
     log = state.log
@@ -188,28 +193,28 @@ def on_append_entries(
     missing = list(request.entries[known:])
     last_proven = request.prev_log_entry + len(request.entries)
     commit = follower_commit_index(state.commit_index, request.leader_commit_index, last_proven)
-    if missing:  # steps 3 and 4
+    if missing:  # Steps 3 and 4.
         if missing[0].index <= state.commit_index:
             return _refuse_conflict(node, request, missing[0].index)
         refusal = _store_missing(node, request, missing, commit)
         if refusal is not None:
             return refusal
 
-    state.advance_commit(commit)  # step 5; the FSM hears of it in apply_committed()
+    state.advance_commit(commit)  # Step 5. apply_committed() passes the entries to the FSM.
     if state.ballot.newborn is not None:
         grow_up(node)
-    # Once more, after the write: our slow disk is not the leader's silence.
+    # Refresh the contact time after the write, so that a slow local disk is not mistaken for a silent leader.
     state.last_contact = node.runtime.now()
     return _heartbeat_reply(node, request) if is_heartbeat else _append_reply(node, success=True)
 
 
 def on_request_vote(node: NodeContext, request: RequestVoteRequest) -> RequestVoteResponse:
-    """Answer a candidate.  A granted vote is durable before this returns.
+    """Handle a vote request. A granted vote is durable before this function returns.
+
+    Source: Raft paper, Figure 2 (RequestVote RPC).
 
     Raises:
-        StorageError: the vote is not durable, so the candidate must not count it.
-
-    Source: Figure 2, RequestVote RPC.
+        StorageError: If the vote cannot be persisted. It must not be sent.
     """
     state = node.state
     candidate = request.header.id or request.header.addr
@@ -226,7 +231,8 @@ def on_request_vote(node: NodeContext, request: RequestVoteRequest) -> RequestVo
         state.save_ballot(ballot)
         granted = grants(ballot, candidate, request.term)
         if granted:
-            node.voted_at = node.runtime.now()  # give it time to win (§5.2)
+            # Restart the election timer to give the candidate time to win (§5.2).
+            node.voted_at = node.runtime.now()
             if before != ballot:
                 node.log.info("voted for candidate=%s", candidate)
         end_electing(node)
@@ -234,7 +240,7 @@ def on_request_vote(node: NodeContext, request: RequestVoteRequest) -> RequestVo
 
 
 def on_request_pre_vote(node: NodeContext, request: RequestPreVoteRequest) -> RequestPreVoteResponse:
-    """Answer whether we would vote.  Nothing changes: not the term, not the contact.
+    """Handle a pre-vote request without changing the term, the vote or the last contact time.
 
     Source: dissertation §9.6.
     """
@@ -249,31 +255,32 @@ def on_request_pre_vote(node: NodeContext, request: RequestPreVoteRequest) -> Re
         and is_free_to_elect(node, candidate)
         and would_vote(state.ballot, state.log.last, members, candidate, request.term, candidate_last)
     )
-    # A granted pre-vote answers in the term asked about, a refused one in ours.
+    # A granted pre-vote carries the proposed term, and a rejected one carries the local term.
     term = request.term if granted else state.ballot.term
     return RequestPreVoteResponse(node.header, term, granted)
 
 
 def _members_to_judge_by(state: NodeState, candidate_last: LogPosition) -> Configuration:
-    """The configuration by which a candidate may vote or not; empty if we cannot know.
+    """Return the configuration in which to look up a candidate, or an empty one to skip the check.
 
-    A candidate whose log goes further than ours may be a voter by a configuration that we have not
-    got yet, and then nobody could lead without our vote (dissertation §4.1).
+    A candidate whose log is ahead may be a voter in a configuration that this server has not received yet. If
+    this server rejected it, the cluster might be unable to elect any leader (dissertation §4.1).
     """
     return state.configuration if candidate_last <= state.log.last else Configuration()
 
 
 def on_standing(node: NodeContext) -> StandingResponse:
-    """Tell a server with an empty disk what we have on ours."""
+    """Report this server's term, last index and configuration to a peer, for example during its discovery."""
     state = node.state
     return StandingResponse(node.header, state.ballot.term, state.log.last.index, state.configuration)
 
 
 def answer_heartbeat(node: NodeContext, request: AppendEntriesRequest) -> AppendEntriesResponse | None:
-    """Answer a heartbeat on a thread of the transport, or None if the main thread must.
+    """Respond to a heartbeat on a transport thread, or return None if the main thread must handle it.
 
-    Only where nothing can change: same term, same leader, and we follow.  All it does is to
-    refresh an instant, so it cannot race with the main thread; promises have a lock for that.
+    This fast path applies only if the server is a follower and the term and leader are unchanged. It only
+    refreshes the last contact time, so a race with the main thread is harmless. Lease grants have their own
+    lock.
     """
     state = node.state
     header = request.header
@@ -289,12 +296,13 @@ def answer_heartbeat(node: NodeContext, request: AppendEntriesRequest) -> Append
 
 
 def grow_up(node: NodeContext) -> None:
-    """Let a server that came with an empty disk stand, and vote like all others, once it holds what it has to.
+    """Allow this server to vote and campaign once it has reached its catch-up target.
 
-    At every start, too: a crash may have come between what it took and this.
+    Also called at startup, because the server may have crashed after storing the entries but before clearing
+    the target.
 
     Raises:
-        StorageError: that is not durable; this server must stop.
+        StorageError: If the change cannot be persisted. The server must stop.
     """
     state = node.state
     newborn, commit = state.ballot.newborn, state.commit_index
@@ -302,17 +310,17 @@ def grow_up(node: NodeContext) -> None:
         return
     if is_grown_up(newborn, committed_position(node), state.log.last):
         state.save_ballot(replace(state.ballot, newborn=None))
-        node.log.info("caught up to what this server may have held before: it votes again commit=%d", commit)
+        node.log.info("caught up after starting with an empty disk; voting is enabled commit=%d", commit)
 
 
 def committed_position(node: NodeContext) -> LogPosition:
-    """Up to where this server knows its log to be committed."""
+    """Return the position of the last entry known to be committed."""
     commit = node.state.commit_index
     return LogPosition(node.state.log.term_at(commit) or 0, commit)
 
 
 def _heartbeat_reply(node: NodeContext, request: AppendEntriesRequest) -> AppendEntriesResponse:
-    """Any thread."""
+    """Build a successful heartbeat response. May be called from any thread."""
     state = node.state
     promised_ms = promise_for(node, request) if request.lease else 0
     return AppendEntriesResponse(
@@ -335,7 +343,9 @@ def _append_reply(
 
 
 def _went_another_way(state: NodeState, request: AppendEntriesRequest, upto: int) -> bool:
-    """Whether the leader's log shows, in its entries up to ``upto``, that it went on without our snapshot."""
+    """Return whether the request, up to index ``upto``, shows that the leader diverged from the local
+    snapshot.
+    """
     snapshot, prev, entries = state.log.snapshot, request.prev_log_entry, request.entries
     if prev > snapshot.index or prev > upto:
         return False
@@ -347,12 +357,14 @@ def _went_another_way(state: NodeState, request: AppendEntriesRequest, upto: int
 def refuse_stranded(
     node: NodeContext, request: AppendEntriesRequest | InstallSnapshotRequest, is_committed: bool
 ) -> TransportError:
-    """Refuse one whose log went on without our snapshot.
+    """Reject a leader whose log has diverged from the local snapshot.
 
-    While nothing of that is committed, our snapshot may still be, and the others may need our vote for it.
+    While the leader's conflicting entries are uncommitted, this server keeps running: its snapshot may still
+    be committed, and the other servers may need its vote for that.
 
     Raises:
-        CorruptStoreError: it is committed, by members of our cluster, so this server cannot go on.
+        CorruptStoreError: If the sender is a member and the conflicting entries are committed. The server
+            must stop.
     """
     header = request.header
     if not is_member(node.state.configuration, header.id or header.addr, header.addr):
@@ -366,38 +378,38 @@ def refuse_stranded(
 def _refuse_disputed(node: NodeContext) -> TransportError:
     snapshot = node.state.log.snapshot
     return TransportError(
-        f"{node.id} stands on a snapshot of entry {snapshot.index} (term {snapshot.term}), and takes nothing "
-        f"from a leader whose log goes on without it, until an entry that contradicts it is committed"
+        f"{node.id} has a snapshot at index {snapshot.index} (term {snapshot.term}) and rejects a leader "
+        "whose log diverges from it until a conflicting entry is committed"
     )
 
 
 def stranded(state: NodeState, leader: RpcHeader) -> CorruptStoreError:
-    """The error of a server that stands on a snapshot which its leader has not got."""
+    """Return the fatal error for a local snapshot that conflicts with the leader's committed log."""
     snapshot = state.log.snapshot
     return CorruptStoreError(
-        f"{state.server_id} stands on a snapshot of entry {snapshot.index} (term {snapshot.term}), and the log of its "
-        f"leader {leader.id} went another way, which is committed. That happens when a snapshot from outside is "
-        f"restored and the leader is lost before a majority has it, when several servers were recovered by hand, or "
-        f"when one has a copy of this cluster's data that went on by itself: then move its data directory away and "
-        f"start it with an empty one: it rejoins as a new member. If nobody did any of that, keep both servers' "
-        f"data directories and report a bug: Raft forbids this (§5.4)"
+        f"{state.server_id} has a snapshot at index {snapshot.index} (term {snapshot.term}), but the "
+        f"committed log of leader {leader.id} has diverged from it. This can happen if a leader fails "
+        "during a restore before a quorum has the snapshot, if several servers were recovered manually, or "
+        "if a server uses a diverged copy of the cluster's data. In these cases, move this server's data "
+        "directory away and restart it with an empty one; it rejoins as a new member. Otherwise, keep both "
+        "servers' data directories and report a bug: Raft forbids this (§5.4)"
     )
 
 
 def _holds_prev(state: NodeState, request: AppendEntriesRequest) -> bool:
     log, prev = state.log, request.prev_log_entry
     if prev < log.oldest_known():
-        # A snapshot covers it, so it is committed, and every leader has it (§5.4.3). That is
-        # believed only where the request shows that it agrees with the snapshot's end.
+        # The previous entry is covered by the snapshot, so it is committed and every leader has it (§5.4.3).
+        # Rely on that only if the request reaches the snapshot's last index, where the term can be verified.
         return prev + len(request.entries) >= log.snapshot.index
     return prev == 0 or log.term_at(prev) == request.prev_log_term
 
 
 def _refuse_prev(node: NodeContext, request: AppendEntriesRequest) -> AppendEntriesResponse:
-    """Say that our logs differ before the entries, and where to look for agreement.
+    """Reject a request whose previous entry does not match, with a hint about where the logs may match.
 
     Raises:
-        StorageError: what this server has to hold before it may vote is not durable.
+        StorageError: If the catch-up target cannot be persisted.
     """
     state, log = node.state, node.state.log
     is_empty = state.has_just_come
@@ -407,9 +419,12 @@ def _refuse_prev(node: NodeContext, request: AppendEntriesRequest) -> AppendEntr
         ballot_on_refusal(state.ballot, is_empty, request.term, request.leader_commit_index, prev)
     )
     if before is None and state.ballot.newborn is not None:
-        node.log.info("this server has just come: it does not stand until it has caught up with its leader")
+        node.log.info(
+            "joining with an empty log; this server will not campaign until it has caught up with the leader"
+        )
     reply = _append_reply(node, success=False, no_retry_backoff=True)
-    if request.prev_log_entry < log.snapshot.index:  # nothing to compare with before our snapshot's end
+    # Entries before the snapshot's last index cannot be compared.
+    if request.prev_log_entry < log.snapshot.index:
         return replace(reply, hint_index=log.snapshot.index, hint_term=log.snapshot.term)
     upto = min(request.prev_log_entry - 1, log.last.index)
     if upto < max(log.oldest_known(), 1):
@@ -419,17 +434,18 @@ def _refuse_prev(node: NodeContext, request: AppendEntriesRequest) -> AppendEntr
 
 
 def _refuse_conflict(node: NodeContext, request: AppendEntriesRequest, index: int) -> TransportError:
-    """Refuse to replace the entry at ``index``, which we have committed.
+    """Reject a request that would overwrite the committed entry at ``index``.
 
     Raises:
-        CorruptStoreError: a member of our cluster asks for it, so one of us has lost something.
+        CorruptStoreError: If the sender is a member, which means that one of the two servers has lost data.
     """
     header, state = request.header, node.state
     sender = header.id or header.addr
     if is_member(state.configuration, sender, header.addr):
         raise CorruptStoreError(
-            f"{sender} (term {request.term}) wants to replace entry {index}, but we committed up to "
-            f"{state.commit_index}. Keep both servers' data directories and report a bug: Raft forbids this (§5.4)."
+            f"{sender} (term {request.term}) tried to overwrite entry {index}, but this server has "
+            f"committed up to {state.commit_index}. Keep both servers' data directories and report a bug: "
+            "Raft forbids this (§5.4)."
         )
     return refuse_foreign_leader(node, request)
 
@@ -437,19 +453,23 @@ def _refuse_conflict(node: NodeContext, request: AppendEntriesRequest, index: in
 def _store_missing(
     node: NodeContext, request: AppendEntriesRequest, missing: list[Log], commit: int
 ) -> TransportError | None:
-    """Make them durable and in force, or say why they cannot be taken."""
+    """Persist the entries and activate any configurations among them, or return an error if they are
+    unsupported.
+    """
     state = node.state
     special = [log for log in missing if log.type is not COMMAND]
     if special:
         refusal = _object_to_old_changes(special)
-        node.problems.note(OLD_CHANGES, None if refusal is None else f"it takes no entries: {refusal}")
+        node.problems.note(
+            OLD_CHANGES, None if refusal is None else f"this server is rejecting entries: {refusal}"
+        )
         if refusal is not None:
             return refusal
     first = missing[0].index
     before = state.configurations
     began = node.metrics.log_write_began_at = node.runtime.now()
     if first <= state.log.last.index:
-        node.log.warning("replacing entries first=%d last=%d", first, state.log.last.index)
+        node.log.warning("overwriting conflicting entries first=%d last=%d", first, state.log.last.index)
         state.configurations = state.configurations.with_truncation(first)
     state.log.replace_suffix(missing, commit)
     node.metrics.log_written(node.runtime.now() - began, first, missing[-1].index)
@@ -462,14 +482,18 @@ def _store_missing(
 
 
 def _object_to_old_changes(special: list[Log]) -> TransportError | None:
-    """Refuse changes of members as Go made them below protocol version 3: who is a member then we would not know."""
+    """Return an error if any entry is a membership change from a protocol version below 3, or None.
+
+    pyraft cannot interpret these entries, so it would not know the resulting configuration.
+    """
     for log in special:
         name = _OLD_CHANGES.get(log.type)
         if name is not None:
             return TransportError(
-                f"entry {log.index} is a {name}, as hashicorp/raft writes them below protocol version 3, and pyraft "
-                f"does not take those. Set ProtocolVersion to 3 on every Go server, take a snapshot on each "
-                f"(its log must begin behind that entry), and let this server begin with an empty directory"
+                f"entry {log.index} is a {name}, which hashicorp/raft writes below protocol version 3 and "
+                "pyraft does not support. Set ProtocolVersion to 3 on every Go server, take a snapshot on "
+                "each so that its log starts after that entry, and restart this server with an empty data "
+                "directory"
             )
     return None
 
@@ -481,10 +505,10 @@ _OLD_CHANGES = {
 
 
 def apply_committed(node: NodeContext, before: int) -> None:
-    """Let the FSM have what a request has committed; ``before``: the commit index until then.
+    """Pass the entries committed after index ``before`` to the FSM.
 
-    To be called once the request is answered.  Else the leader, and with it the caller, would wait
-    until the FSM's thread has had the interpreter.
+    Call this after sending the response. Otherwise the FSM thread could take the GIL first, which would delay
+    the leader and its client.
     """
     state = node.state
     commit = state.commit_index
@@ -492,16 +516,17 @@ def apply_committed(node: NodeContext, before: int) -> None:
         return
     logs = state.log.recent(before + 1, commit)
     if logs is None or not state.log.is_in_memory(node.fsm.applied_index + 1):
-        # Too far behind: it reads them later, so that memory does not grow with its backlog.
+        # The FSM is far behind. It reads the entries from the log later, so that its backlog uses no memory.
         node.fsm.committed_up_to(commit)
     else:
         node.fsm.committed(logs)
 
 
 def with_sender(request: R, members: Configuration) -> R:
-    """``request`` with the id of the member at its sender's address, if the transport found only that.
+    """Return ``request`` with the sender's ID looked up by address, if the request carried no ID.
 
-    Where ids are addresses it is right already.
+    hashicorp/raft before 1.3.7 sends only its address, which the transport also uses as the ID. The request
+    is unchanged if that already is a member's ID.
     """
     header = request.header
     if header.id != header.addr or not header.addr or members.find(header.id) is not None:

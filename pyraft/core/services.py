@@ -1,6 +1,6 @@
-"""The parts of one server that each of its threads may use, and no more than those.
+"""The components that all threads of a server may use.
 
-What belongs to the main thread alone is in context.py, which adds it to these.
+``NodeContext`` in context.py extends them with the state that belongs to the main thread.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .state.problems import Problems
 
 
 class Parts:
-    """What the threads of one server share.  Made by node.py, as a part of its NodeContext."""
+    """The components shared by a server's threads. Instantiated only as the base class of ``NodeContext``."""
 
     problems: Problems  # Set by NodeContext.
 
@@ -36,30 +36,32 @@ class Parts:
         fsm: FsmRunner,
         notifier: Notifier,
     ) -> None:
-        self.config = config  # another one after each reload: look at it anew each time
+        self.config = config  # Replaced on reload, so do not cache it.
         self.runtime = runtime
         self.transport = transport
         self.state = state
-        self.inbox = inbox  # the main thread's
+        self.inbox = inbox  # The main thread's inbox.
         self.fsm = fsm
         self.notifier = notifier
         self.id = config.local_id
         self.header = RpcHeader(config.local_id, transport.local_address)
         self.metrics = fsm.metrics
         self.log = NodeLogger(logging.getLogger("pyraft"), {"state": state})
-        self.failure: NodeFailedError | None = None  # why this server stopped by itself
+        self.failure: NodeFailedError | None = None  # The fatal error that stopped the server, if any.
 
     def shut_down_error(self, outcome_unknown: bool = False) -> RaftShutdownError:
-        """What whoever asks a server that is down gets to read, with the reason if it failed."""
+        """Return the error for calls to a stopped server, including the cause if it failed."""
         return RaftShutdownError(outcome_unknown=outcome_unknown, failure=self.failure or self.fsm.failure)
 
 
 class NodeLogger(logging.LoggerAdapter[logging.Logger]):
-    """Puts the server's id, term and role behind every line."""
+    """A logger adapter that appends the server's ID, term and role to each message."""
 
     def log(self, level: int, msg: object, *args: Any, **kwargs: Any) -> None:
         state: Any = (self.extra or {})["state"]
-        kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1  # whoever called us wrote the line
-        # Arguments, and no part of the format: an id may have a % in it, as fe80::1%eth0 has.
+        # Attribute the record to the caller, not to this method.
+        kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1
+        # Pass the ID as an argument rather than in the format string, because it may contain "%"
+        # (fe80::1%eth0).
         args = (*args, shown(state.server_id), state.ballot.term, state.role)
         self.logger.log(level, f"{msg} [id=%s term=%d role=%s]", *args, **kwargs)

@@ -1,4 +1,4 @@
-"""The threads of one server: how they begin, what the death of one means, and how long its end waits for each."""
+"""Startup, failure handling and shutdown of a server's background threads."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from .snapshot.snapshotter import Snapshotter
 from .state.events import NodeFailed
 
 _OWN_CODE_SECONDS = 5.0
-"""How long a thread may take that has only our own code to finish."""
+"""The time that a thread gets to exit when it is not running user code."""
 
 
 class ServerThreads:
-    """All but the main thread, which is the node's."""
+    """The owner of all of a server's threads except the main thread, which belongs to ``Node``."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class ServerThreads:
         self._snap_task: Task = _NoThread(snapshotter.abandon)
 
     def start(self) -> None:
-        """Start all but the main thread, which is the node's."""
+        """Start the long-running background threads."""
         context = self._context
         name = f"pyraft-{context.id}"
         self._notify_task = self._runtime.spawn(
@@ -59,17 +59,20 @@ class ServerThreads:
         self._snap_task = self._runtime.spawn(f"{name}-snap", self._guarded("snap", self._snapshotter.run))
 
     def spawn(self, name: str, run: Callable[[], None]) -> Task:
-        """Start one more thread of this server.  Main thread only."""
+        """Start an additional supervised thread. Main thread only."""
         self._tasks = [task for task in self._tasks if not task.join(0)]
         task = self._runtime.spawn(f"pyraft-{self._context.id}-{name}", self._guarded(name, run))
         self._tasks.append(task)
         return task
 
     def join(self, grace: float | None) -> str | None:
-        """Wait for all threads, which were told to end; return what is wrong with one that is stuck in user code.
+        """Wait for all threads to exit. They must already have been signaled to stop.
 
         Args:
-            grace: seconds that the program gives to its own code; None: as the settings say.
+            grace: Seconds to wait for user code to return, or None to use ``Config.shutdown_grace``.
+
+        Returns:
+            A description of a thread that is stuck in user code, or None.
         """
         context = self._context
         stuck = self._join_user_threads(context.config.shutdown_grace if grace is None else grace)
@@ -80,19 +83,20 @@ class ServerThreads:
         return stuck
 
     def _guarded(self, name: str, run: Callable[[], None]) -> Callable[[], None]:
-        """``run``, but no thread dies silently: its error ends the server."""
+        """Wrap ``run`` so that any exception is logged and stops the server."""
 
         def guarded() -> None:
             try:
                 run()
             except NodeFailedError as error:
-                self._context.log.error("thread %s cannot go on: %s", name, error)
+                self._context.log.error("thread %s failed: %s", name, error)
                 self._context.inbox.put(NodeFailed(error))
-            except BaseException as error:  # SystemExit, too, would end the thread without a word
-                self._context.log.exception("thread %s died", name)
+            # Includes SystemExit, which would otherwise terminate the thread silently.
+            except BaseException as error:
+                self._context.log.exception("thread %s crashed", name)
                 failure = NodeFailedError(
-                    f"the thread pyraft-{self._context.id}-{name} died of {error!r}: this is a bug; its traceback is "
-                    f"in the log"
+                    f"thread pyraft-{self._context.id}-{name} crashed with {error!r}. This is a bug; see "
+                    "the log for the traceback"
                 )
                 failure.__cause__ = error
                 self._context.inbox.put(NodeFailed(failure))
@@ -100,11 +104,11 @@ class ServerThreads:
         return guarded
 
     def _join_user_threads(self, grace: float) -> str | None:
-        """Wait for the threads that run user code; return what is wrong with one that is stuck."""
+        """Wait for the threads that run user code, and return a description of the first stuck one, or None."""
         context, runtime = self._context, self._runtime
         deadline = runtime.now() + grace
         stuck = None
-        # One that is not in user code ends by itself, however short the grace.
+        # A thread that is not in user code will exit on its own, so wait for it even after the grace period.
         if not self._fsm_task.join(max(deadline - runtime.now(), 0)) and (
             context.fsm.calling is not None or not self._fsm_task.join(_OWN_CODE_SECONDS)
         ):
@@ -117,22 +121,23 @@ class ServerThreads:
             self._snapshotter.abandon()
         if not self._questions.join(deadline):
             stuck = stuck or (
-                f"the server is down, but the program still answers a question of another member after {grace:g} s"
+                "the server has stopped, but the application's request handler is still running after "
+                f"{grace:g} s"
             )
         context.notifier.stop()
         if not self._notify_task.join(max(deadline - runtime.now(), 0.1)):
             stuck = stuck or _describe_stuck(self._notify_task, "a future's callback", grace)
-            # On a thread of its own: the next callback may block where this one does.
+            # Use a new thread, because the remaining callbacks may block too.
             rescue = runtime.spawn(f"pyraft-{context.id}-rescue", context.notifier.abandon)
             rescue.join(max(deadline - runtime.now(), 0.1))
-        copier = self._backups.join(deadline)  # last: the notify thread begins them
+        copier = self._backups.join(deadline)  # Join these last, because the notify thread starts them.
         if copier is not None:
-            stuck = stuck or _describe_stuck(copier, "the file that Raft.backup was given", grace)
+            stuck = stuck or _describe_stuck(copier, "the file object passed to Raft.backup", grace)
         return stuck
 
 
 class _NoThread(Task):
-    """In the place of a thread that was not started.  Joining it finishes what was left for that thread."""
+    """A placeholder for a thread that was never started. Joining it disposes of that thread's pending work."""
 
     name = "none"
 
@@ -149,6 +154,6 @@ class _NoThread(Task):
 
 def _describe_stuck(task: Task, where: str, grace: float) -> str:
     return (
-        f"the server is down, but thread {task.name} is still in {where} after {grace:g} s; it ends when that "
-        f"returns. It is at:\n{task.stack()}"
+        f"the server has stopped, but thread {task.name} is still in {where} after {grace:g} s and will "
+        f"exit when that call returns. Stack:\n{task.stack()}"
     )

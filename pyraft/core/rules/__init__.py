@@ -1,1 +1,1 @@
-"""What the Raft paper decides, as pure functions of values."""
+"""The rules of the Raft algorithm as pure functions, with no clock, I/O or locks."""

@@ -1,7 +1,12 @@
-"""Whether servers that begin a cluster together mean the same one.  Pure.
+"""Rules for a server that starts with an empty disk.
 
-Every server writes the first configuration by itself, from its own settings.  With two lists that
-differ there would be two clusters, each with a majority of its own.
+An empty disk does not prove that a server is new. It may have been wiped after the server voted or
+acknowledged entries. The server therefore queries its peers first (discovery), and then either bootstraps a
+new cluster or catches up with the existing one before it takes part in elections.
+
+During bootstrap, each server writes the initial configuration independently, from its own settings. Servers
+with different initial configurations could form two clusters, each with its own quorum, so this module also
+compares them.
 """
 
 from __future__ import annotations
@@ -18,34 +23,34 @@ _LOOPBACK = ("localhost", "127.0.0.1", "[::1]")
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """What a peer has on disk, as it said itself.
+    """The persistent state that a peer reported during discovery.
 
-    ``last_log`` is None for a peer that cannot say it (a Go server); its term it can.
+    ``last_log`` is None for a hashicorp/raft peer, which reports only its term.
     """
 
     term: int
     last_log: int | None
     configuration: Configuration = Configuration()
-    """The latest in its log; empty if it cannot say."""
+    """The latest configuration in the peer's log, or an empty one if it did not report any."""
     first_members: Configuration = Configuration()
-    """The list that it would begin with, if its disk is empty as well; empty if it has none, or does not say."""
+    """The initial configuration that the peer would bootstrap with, or an empty one if it did not report any."""
 
 
 UNKNOWN_TARGET = 2**62
-"""The target of a newborn that does not know how long the others' logs are."""
+"""The catch-up index used when a peer does not report the length of its log."""
 
 
 def voters_to_hear(own_id: str, listed: Configuration, heard: Collection[Standing]) -> dict[str, set[str]]:
-    """Which servers one with an empty disk must hear before it acts, and where: *all* other voters.
+    """Return the voters that must respond before a server with an empty disk may proceed.
 
-    Hearing one member of each majority is not enough.  A promise made in a former life (a
-    vote, an acknowledgement) may be part of a majority that becomes complete only later, and
-    then only the server that the promise was made to knows of it: a candidate that still
-    waits for one more vote, a leader that still counts a copy that is gone.  So that server
-    must be among those heard, and it can be any voter: of the list that this server was
-    started with, and of every configuration that those heard so far have in their logs.
+    These are *all* other voters; a quorum is not enough. A vote or acknowledgment sent before the disk was
+    wiped may count toward a quorum that is completed only later, and until then only its recipient knows
+    about it: a candidate that needs one more vote, or a leader that still counts the lost replica. That
+    recipient must be among the respondents. It can be any voter in this server's initial configuration or in
+    a configuration that a peer has reported.
 
-    Returns addresses by id.
+    Returns:
+        The known addresses of each voter, by server ID.
     """
     where: dict[str, set[str]] = {}
     for configuration in (listed, *(standing.configuration for standing in heard)):
@@ -56,22 +61,24 @@ def voters_to_hear(own_id: str, listed: Configuration, heard: Collection[Standin
 
 
 def ballot_on_arrival(own: Ballot, own_id: str, heard: Mapping[str, Standing]) -> tuple[Ballot, bool]:
-    """Decide how a server with an empty disk begins: (ballot to save, whether to bootstrap).
+    """Decide whether a server with an empty disk bootstraps or catches up.
 
-    The disk may have been wiped.  Whoever a promise was made to in a former life is among
-    those heard, and had the term and the entries before it asked for the promise: so no
-    promise was made in a term above the highest one heard, and no entry was acknowledged
-    above the highest index heard.
+    The disk may have been wiped. Every server that received a vote or acknowledgment from this one is among
+    the respondents, and it persisted the term and the entries before it sent its request. So this server
+    never voted in a term above the highest reported term and never acknowledged an entry above the highest
+    reported index.
 
-    * If somebody is past the bootstrap entry (index 1), the cluster exists: the server begins
-      as a newborn, which accepts entries but neither votes nor stands.
-    * Otherwise it bootstraps, with its vote of the highest term spent, because it may have
-      given that vote before.
+    If any peer is past the bootstrap entry (index 1), the cluster exists. The server then gets a
+    ``CatchUpTarget``: it accepts entries but does not vote or campaign. Otherwise it bootstraps. In both
+    cases it records a vote for itself in the highest term, because it may already have voted in that term.
+
+    Returns:
+        The state to persist, and whether to bootstrap.
     """
     term = max([own.term, 1, *(s.term for s in heard.values())])
     last = max([0, *(_last_log(s) for s in heard.values())])
     if last > 1:
-        # Its vote of that term counts as spent too: once grown up it could give it twice.
+        # Record a vote here too, or the server could vote twice in this term once it has caught up.
         return Ballot(term, own_id, Newborn(term, last)), False
     return Ballot(term, own_id), True
 
@@ -79,29 +86,35 @@ def ballot_on_arrival(own: Ballot, own_id: str, heard: Mapping[str, Standing]) -
 def _last_log(standing: Standing) -> int:
     if standing.last_log is not None:
         return standing.last_log
-    return UNKNOWN_TARGET if standing.term > 1 else 0  # beyond term 1 there were elections
+    return UNKNOWN_TARGET if standing.term > 1 else 0  # A term above 1 means that an election took place.
 
 
 def ballot_on_refusal(
     ballot: Ballot, is_empty: bool, leader_term: int, leader_commit: int, prev: LogPosition
 ) -> Ballot:
-    """The ballot of a server that lacks the entry before those that a leader has for it.
+    """Return the state to persist when a server rejects a request because it lacks the previous entry.
+
+    A server with an empty log may be a removed member that rejoins under the same ID. As it catches up, it
+    passes through old configurations in which it is a voter, possibly the only one. It could then elect
+    itself or another server that lacks entries which it once acknowledged. It must therefore not campaign
+    until its log contains its own removal.
+
+    A leader replicates to such a server only after the removal is committed. The removal is thus at or before
+    ``leader_commit``, or before the first entry of ``leader_term`` if the leader has not yet learned that it
+    is committed. The catch-up target covers both cases. The removal is also at or before ``prev``, because
+    the leader starts probing each peer at the position that it knows to be committed. A candidate whose log
+    reaches the lower of these bounds may safely lead (§5.4.1), even if this leader fails and its uncommitted
+    entries are lost.
 
     Args:
-        is_empty: its log is, and it knows no members: it has just come, perhaps not for the first time.
-        leader_term, leader_commit, prev: of the request.
-
-    An empty server may have been a member before, under the same id, and was removed then.  As
-    its log grows it comes by the configurations of that time, in which it is a voter, perhaps the
-    only one, and could elect itself, or somebody else, without entries that it once acknowledged.
-    A leader brings it up to date only after the removal is committed, so that is at most at
-    ``leader_commit``, or before the first entry of ``leader_term`` if the leader did not know of it
-    yet: the server is a newborn until it holds both.  It is also at most at ``prev``, where the
-    leader begins with every peer: at what it knows to be committed.  Whoever has a log that reaches
-    there may lead (§5.4.1), even if that leader is lost with all that it had begun.
+        is_empty: Whether the server has neither log entries nor a configuration.
+        leader_term: The term of the request.
+        leader_commit: The commit index in the request.
+        prev: The position of the entry that precedes the request's entries.
     """
     newborn = ballot.newborn or Newborn(0, 0, START_OF_LOG if is_empty else None)
-    begins = not leader_commit and prev.index <= 1  # nobody was removed yet: there would be two changes
+    # In a cluster this new, no server can have been removed and added again: that takes two changes.
+    begins = not leader_commit and prev.index <= 1
     if newborn.votes_for is None or begins:
         return ballot
     reach = max(newborn.votes_for, min(prev, LogPosition(leader_term, leader_commit)))
@@ -110,25 +123,25 @@ def ballot_on_refusal(
 
 
 def is_grown_up(newborn: Newborn, committed: LogPosition, last: LogPosition) -> bool:
-    """Tell whether a newborn holds everything that it has to hold before it may stand.
+    """Return whether a server has reached its catch-up target and may vote and campaign without restriction.
+
+    A joining server must have the entry that removed it, if there is one. That entry is committed, so every
+    log that reaches ``min_candidate_log`` contains it and no leader can overwrite it (§5.4.3). The server
+    holds itself to the same bound as other candidates. Also requiring an entry of the leader's term, or a
+    known commit index, would leave the cluster leaderless when this server is the only one with the previous
+    leader's last entries.
+
+    A wiped server must have every entry that it may have acknowledged before it lost its disk. This holds in
+    two cases. In the first, it has committed an entry of a term later than the target term. That term's
+    leader was elected without this server's vote, so it has every earlier committed entry (§5.4.3), and by
+    Log Matching (§5.3) so does this log. In the second, it has committed an entry of the target term at or
+    beyond the target index. The index is needed because that term's leader may still count the old
+    acknowledgments. The term is needed because a log of older terms can end at the same index. One of the two
+    cases eventually applies, because the server rejects leaders of older terms.
 
     Args:
-        committed: up to where a leader has proved the log to be committed, as far as it is durable here.
-        last: where the log ends.
-
-    One that came to be added has to hold its removal, which is committed, so every log that reaches as
-    far as the one it votes for holds it (§5.4.3), and no leader takes it back.  To ask for more than of
-    those it votes for, an entry of its leader's term or the news that something is committed, would leave
-    a cluster without a leader where this server alone has what the last one acknowledged or began.
-
-    One that was wiped has to hold everything that it may have acknowledged in a former life.
-    Either an entry of a term that began after it came is committed here: that term's leader
-    was elected without this server's vote and therefore holds every entry committed before
-    (§5.4.3), and so does this log up to that entry (§5.3, log matching).  Or one of the term in
-    which it came is, and the commit index has reached its target: that term's leader
-    may count what was acknowledged to it in the former life, beyond entries of older terms whose
-    end the others may have at the same index.  Such an entry always comes: no leader of an older
-    term is listened to.
+        committed: The last position that is both durable here and confirmed as committed by a leader.
+        last: The position of the last entry in the log.
     """
     if newborn.votes_for is not None:
         return last >= newborn.votes_for
@@ -138,7 +151,10 @@ def is_grown_up(newborn: Newborn, committed: LogPosition, last: LogPosition) -> 
 
 
 def waits_for_an_index(ballot: Ballot, committed: LogPosition) -> bool:
-    """Tell whether a wiped server lacks nothing but an index that it heard of, and that may be in no log by now."""
+    """Return whether a wiped server has reached its target term and waits only for the target index.
+
+    That index may no longer exist in any log, in which case ``bounded_by_leader`` must lower it.
+    """
     newborn = ballot.newborn
     if newborn is None or newborn.has_joined or newborn.target == UNKNOWN_TARGET:
         return False
@@ -146,11 +162,12 @@ def waits_for_an_index(ballot: Ballot, committed: LogPosition) -> bool:
 
 
 def bounded_by_leader(newborn: Newborn, committed: LogPosition, leader: Standing) -> Newborn:
-    """A wiped server once it has heard ``leader``, who leads the term in which it came, or led it.
+    """Return a wiped server's target, lowered to the last index reported by the leader of the target term.
 
-    What earlier terms committed lies before that term's first entry.  So only this leader may count on more of the
-    former life.  It commits nothing that its own disk lacks, and within its term its log never ends before what that
-    disk has flushed.  An answer below what is ``committed`` here is old, or the leader has lost its disk as well.
+    Entries committed in earlier terms precede that term's first entry, so only this leader can still count
+    later acknowledgments from before the wipe. The leader commits only entries that are on its own disk, and
+    it never truncates its log during its term, so its last index is a safe bound. A reported index below
+    ``committed`` is ignored: either the response is stale or the leader has also lost its disk.
     """
     if leader.term != newborn.term or _last_log(leader) < committed.index:
         return newborn
@@ -158,30 +175,33 @@ def bounded_by_leader(newborn: Newborn, committed: LogPosition, leader: Standing
 
 
 def in_order(members: Configuration) -> Configuration:
-    """``members`` by id: the first entry of the log is then the same on all, in whatever order each has them."""
+    """Return ``members`` sorted by ID, so that all servers write an identical first log entry."""
     return Configuration(sorted(members.servers, key=lambda server: server.id))
 
 
 def cluster_exists(heard: Collection[Standing]) -> bool:
-    """Whether one of them is past the first entry; what others would begin with matters no more then."""
+    """Return whether any peer is past the bootstrap entry, which makes initial configurations irrelevant."""
     return any(_is_past_first_entry(standing) for standing in heard)
 
 
 def is_outsider(own_id: str, heard: Collection[Standing]) -> bool:
-    """Whether a cluster exists, as far as ``heard``, and all who say who its members are leave this server out."""
+    """Return whether a cluster exists and every configuration that its servers reported excludes this server."""
     known = [s.configuration for s in heard if _is_past_first_entry(s) and s.configuration.servers]
     return bool(known) and all(configuration.find(own_id) is None for configuration in known)
 
 
 def disagreement(ours: Configuration, peer: str, standing: Standing) -> str | None:
-    """How the first members of ``peer`` differ from ``ours``; None if they do not, or it cannot say."""
+    """Describe how an initial configuration reported during discovery differs from ``ours``.
+
+    Returns None if they match, if the peer did not report one, or if the peer is past the bootstrap entry.
+    """
     if _is_past_first_entry(standing):
         return None
     return difference(ours, peer, standing.configuration if standing.last_log else standing.first_members)
 
 
 def difference(ours: Configuration, peer: str, theirs: Configuration) -> str | None:
-    """Both lists, and where they differ; None if they do not, or ``theirs`` is empty: not known."""
+    """Describe how two initial configurations differ, or return None if they match or ``theirs`` is empty."""
     if not theirs.servers or in_order(ours) == in_order(theirs):
         return None
     differences = []
@@ -191,22 +211,23 @@ def difference(ours: Configuration, peer: str, theirs: Configuration) -> str | N
         if text not in differences and here != there:
             differences.append(text)
     return (
-        f"{peer!r} was started with other first members: it has {_listed(theirs)}, and this server has "
-        f"{_listed(ours)}. They differ: {'; '.join(differences)}"
+        f"{peer!r} was started with a different initial configuration: it has {_listed(theirs)}, but this "
+        f"server has {_listed(ours)}. Differences: {'; '.join(differences)}"
     )
 
 
 def text_for_outsider(
     own_id: str, own_address: str, ours: Configuration, heard: Mapping[str, Standing]
 ) -> str:
-    """What to tell a server with an empty disk whose list names servers of a cluster without it."""
+    """Return the message for an empty server whose peers already belong to a cluster that excludes it."""
     peer, standing = next((peer, s) for peer, s in sorted(heard.items()) if is_outsider(own_id, [s]))
     there = standing.configuration
     names = ", ".join(shown(member.id) for member in there.servers)
     return (
-        f"{shown(peer)} has a cluster of {names}, and {shown(own_id)} is no member of it: call "
-        f"add_voter({own_id!r}, {own_address!r}) on its leader. If it began by mistake, with {_listed(there)}, stop "
-        f"it, move its directories away, and start it with the list that this server has: {_listed(ours)}"
+        f"{shown(peer)} belongs to a cluster ({names}) that does not include {shown(own_id)}: call "
+        f"add_voter({own_id!r}, {own_address!r}) on its leader. If that cluster was bootstrapped with "
+        f"{_listed(there)} by mistake, stop it, move its data directories away, and restart it with this "
+        f"server's initial configuration: {_listed(ours)}"
     )
 
 
@@ -219,7 +240,7 @@ def _difference(id: str, peer: str, here: Server | None, there: Server | None) -
         return f"{id!r} is a {there.suffrage.name.lower()} there and a {here.suffrage.name.lower()} here"
     text = f"{id!r} is at {there.address!r} there and at {here.address!r} here"
     if all(server.address.rpartition(":")[0] in _LOOPBACK for server in (here, there)):
-        text += " (one machine perhaps, but one server needs one address everywhere)"
+        text += " (both are loopback addresses, but a server's address must be spelled the same everywhere)"
     return text
 
 

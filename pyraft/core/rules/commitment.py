@@ -1,4 +1,4 @@
-"""Which entries are committed.  Pure; the two subtlest lines of Raft live here."""
+"""Rules for advancing the commit index on the leader and on followers."""
 
 from __future__ import annotations
 
@@ -6,36 +6,36 @@ from collections.abc import Collection
 
 
 def leader_commit_index(current: int, matched: Collection[int], first_of_term: int) -> int:
-    """Highest index the leader may call committed.  Never less than ``current``.
+    """Return the leader's new commit index, which is never less than ``current``.
+
+    Source: Raft paper, Figure 2 (Rules for Servers, Leaders, last rule) and §5.4.2.
 
     Args:
-        current: the commit index so far.
-        matched: for every voter, the leader included if it votes, the highest index known
-            to be durable there.
-        first_of_term: index of the first entry this leader appended (its no-op).
-
-    Source: Figure 2, Rules for Servers, Leaders, last rule; §5.4.2.
+        current: The current commit index.
+        matched: For each voter, the highest index known to be durable on it. Includes the leader if it is a
+            voter.
+        first_of_term: The index of the first entry that this leader appended (its no-op).
     """
     if not matched:
         return current
     on_a_majority = sorted(matched)[(len(matched) - 1) // 2]
-    # Entries of earlier terms are committed only by standing before one of ours.  Counting
-    # copies of them is the bug in Figure 8.
+    # Never commit an entry from an earlier term by counting replicas: a later leader can still overwrite it
+    # even though a majority stores it (Figure 8). Such entries commit indirectly, when an entry of the
+    # current term does.
     if on_a_majority < first_of_term:
         return current
     return max(current, on_a_majority)
 
 
 def follower_commit_index(current: int, leader_commit: int, last_proven: int) -> int:
-    """Highest index a follower may call committed after one AppendEntries.
+    """Return a follower's new commit index after it accepts an AppendEntries request.
+
+    Source: Raft paper, Figure 2 (AppendEntries RPC, receiver step 5).
 
     Args:
-        current: the commit index so far.
-        leader_commit: the leader's commit index, from the request.
-        last_proven: index of the last entry *this request* showed to be the leader's.  Our
-            own log may go on after it with leftovers of a deposed leader; those must not be
-            applied.
-
-    Source: Figure 2, AppendEntries RPC, receiver step 5.
+        current: The current commit index.
+        leader_commit: The leader's commit index, from the request.
+        last_verified: The highest index at which *this request* shows that the two logs match. Beyond it, the
+            follower's log may contain stale entries from an earlier leader, which must not be applied.
     """
     return max(current, min(leader_commit, last_proven))

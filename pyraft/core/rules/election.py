@@ -1,11 +1,10 @@
-"""Who may vote for whom, and what must be on disk before the answer leaves.
+"""Rules for granting votes, and the state that must be durable before a vote is sent.
 
-Every function here is pure: values in, a decision out; no clock, no disk, no lock.  The
-caller (rpc_handlers.py) persists what the decision says and only then replies.  That
-order is what makes "one vote per term" survive a crash.
+All functions are pure. The caller (rpc_handlers.py) persists the returned ``HardState`` and only then
+responds, so that a server casts at most one vote per term even if it crashes.
 
-Source: Raft paper, Figure 2, §5.2 and §5.4.1; dissertation §9.6 (pre-vote), §4.2.3
-(servers that hear from a leader do not vote).
+Source: Raft paper, Figure 2, §5.2 and §5.4.1; dissertation §9.6 (pre-vote) and §4.2.3 (servers that have a
+live leader ignore vote requests).
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from ...configuration import Configuration
 
 @dataclass(frozen=True, slots=True, order=True)
 class LogPosition:
-    """Where a log ends.  Compares as §5.4.1 does: the later term, then the longer log."""
+    """The term and index of a log entry, ordered as in §5.4.1: by term, then by index."""
 
     term: int
     index: int
@@ -27,21 +26,28 @@ class LogPosition:
 START_OF_LOG = LogPosition(0, 0)
 
 LAST_TERM = 2**62
-"""No cluster gets there; a higher one is damage, and adopting it would end all elections."""
+"""The highest valid term. No cluster reaches it, so a higher term indicates corruption. Adopting such a term
+could leave no room for further elections.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Newborn:
-    """What a server without a past has to hold before it may stand (see rules/membership.py)."""
+    """The log position that a server which started with an empty disk must reach before it may campaign.
+
+    See rules/bootstrap.py for how the target is chosen and when it counts as reached.
+    """
 
     term: int
-    """The highest term that it heard of when it came."""
+    """The highest term that the server's peers reported when it started."""
     target: int
-    """The highest log index that it heard of when it came, or where its leader's log ends if that is less."""
+    """The highest log index that the peers reported, lowered to the leader's last index if that is smaller."""
     votes_for: LogPosition | None = None
-    """It came without a list of members, to be added: it votes for candidates whose logs reach as far.
+    """For a joining server, the position that a candidate's log must reach to get this server's vote.
 
-    It may be a voter already, and nobody could lead without it.  None: its disk may have been wiped.
+    A joining server started without an initial configuration and waits to be added. It may already be a voter
+    that every quorum needs, so it cannot abstain entirely. None means that the disk may have been wiped, and
+    the server does not vote at all.
     """
 
     @property
@@ -49,26 +55,29 @@ class Newborn:
         return self.votes_for is not None
 
     def may_vote_for(self, candidate_last: LogPosition) -> bool:
-        """Whether it may vote for a candidate whose log ends there."""
+        """Return whether this server may vote for a candidate whose log ends at ``candidate_last``."""
         return self.votes_for is not None and candidate_last >= self.votes_for
 
 
 @dataclass(frozen=True, slots=True)
 class Ballot:
-    """A server's standing promise: the latest term it has seen and its vote in it.
+    """A server's persistent election state: its current term, its vote, and the limits on its voting.
 
-    Memory never runs ahead of disk: it is saved first.  A server that forgets a vote in a
-    crash can elect two leaders for one term.
+    The state is written to disk before it takes effect in memory. A server that forgets its vote in a crash
+    can vote twice in one term and elect two leaders (§5.2).
     """
 
     term: int = 0
     voted_for: str | None = None
     newborn: Newborn | None = None
     bound_for: float = 0.0
-    """Seconds: the longest promise to a leader that may still run, after a restart, too (rules/leases.py)."""
+    """The maximum duration in seconds of a read lease grant that may still be active after a restart.
+
+    See rules/read_lease.py.
+    """
 
     def at_term(self, term: int) -> Ballot:
-        """The ballot after seeing ``term``: a new term is a new, unspent vote."""
+        """Return the state after observing ``term``. A higher term clears the vote."""
         return self if term <= self.term else Ballot(term, None, self.newborn, self.bound_for)
 
     def voting_for(self, candidate: str) -> Ballot:
@@ -76,9 +85,9 @@ class Ballot:
 
 
 def has_promised(ballot: Ballot) -> bool:
-    """Whether a server with this ballot may have promised anything to anybody.
+    """Return whether a server with this state may have voted or acknowledged entries.
 
-    Term 1 without a vote is what a bootstrap writes before its first entry.
+    Term 1 without a vote does not count, because bootstrap writes that state before the first entry.
     """
     return ballot.term > 1 or ballot.voted_for is not None or ballot.newborn is not None
 
@@ -86,15 +95,15 @@ def has_promised(ballot: Ballot) -> bool:
 def may_be_heard(
     configuration: Configuration, current_leader: str | None, candidate: str, is_transfer: bool
 ) -> bool:
-    """Tell whether a candidate's request counts at all; if not, not even its term is adopted.
+    """Return whether to process a vote request at all. If not, its term is not adopted either.
+
+    This prevents removed or partitioned servers from disrupting a working cluster (dissertation §4.2.3).
 
     Args:
-        configuration: the latest one in the log; empty before this server knows any.
-        current_leader: who was heard from within the heartbeat timeout, or None.
-        candidate: the id of who asks.
-        is_transfer: the leader itself told the candidate to stand.
-
-    Source: dissertation §4.2.3: servers that were removed or cut off must not disturb.
+        configuration: The latest configuration in the log, or an empty one if this server has none yet.
+        current_leader: The leader that contacted this server within the heartbeat timeout, or None.
+        candidate: The candidate's ID.
+        is_transfer: Whether the leader told the candidate to campaign, as part of a leadership transfer.
     """
     if configuration.servers and configuration.find(candidate) is None:
         return False
@@ -102,21 +111,26 @@ def may_be_heard(
 
 
 def is_stray_leader(current_leader: str | None, sender: str) -> bool:
-    """Tell whether what a leader that is no member sends is not for us: not even its term is adopted.
+    """Return whether to reject a leader that is not a member, without adopting its term.
 
-    It is if another leader is heard: two clusters were given one address.  Without that leader the
-    sender may well lead us by entries that we have not got yet, so it is believed; nobody hears a
-    deposed leader for longer than an election takes.
+    The sender is rejected if a different leader is active, which means that two clusters were given this
+    server's address. Otherwise it is accepted, because it may have been added by entries that this server has
+    not received yet. A legitimate leader is only delayed: its predecessor stops counting as active within
+    about one election timeout.
 
     Args:
-        current_leader: as for may_be_heard().
-        sender: its id.
+        current_leader: The leader that contacted this server within the heartbeat timeout, or None.
+        sender: The ID of the leader that sent the request.
     """
     return current_leader is not None and current_leader != sender
 
 
 def is_member(configuration: Configuration, sender: str, address: str) -> bool:
-    """Tell whether a server belongs to ``configuration``, or may do so: one without a name, or if there is none."""
+    """Return whether the sender may be a member of ``configuration``, by ID or by address.
+
+    Also returns True if membership cannot be checked because the sender has no ID or the configuration is
+    empty.
+    """
     members = configuration.servers
     return not members or not sender or any([sender == one.id or address == one.address for one in members])
 
@@ -124,9 +138,9 @@ def is_member(configuration: Configuration, sender: str, address: str) -> bool:
 def must_screen_candidates(is_joining: bool, last: LogPosition) -> bool:
     """Return whether this server may consider only a candidate that passes ``is_only_other_voter``.
 
-    A server that joins with an empty log may be a voter that lost its disk.  Every log is at least as up
-    to date as an empty one (§5.4.1), so it would also vote for a candidate that lacks a write which was
-    committed with this server's acknowledgement.  Once it has entries, ``Newborn`` restricts its vote.
+    A server that joins with an empty log may be a voter that lost its disk. Every log is at least as up to
+    date as an empty one (§5.4.1), so the server would also vote for a candidate that lacks a write which was
+    committed with this server's acknowledgment. Once it has entries, ``CatchUpTarget`` restricts its vote.
     """
     return is_joining and last.index == 0
 
@@ -134,8 +148,8 @@ def must_screen_candidates(is_joining: bool, last: LogPosition) -> bool:
 def is_only_other_voter(configuration: Configuration, candidate: str, own_id: str) -> bool:
     """Return whether the candidate and this server are the only voters in the candidate's ``configuration``.
 
-    Such a candidate has every committed entry, unless it has been partitioned since before a third voter
-    was added.  Without this exception a cluster of two could never recover from a lost disk.
+    Such a candidate has every committed entry, unless it has been partitioned since before a third voter was
+    added. Without this exception, a two-server cluster could never recover from a lost disk.
     """
     return {voter.id for voter in configuration.voters} == {candidate, own_id}
 
@@ -148,25 +162,26 @@ def decide_vote(
     candidate_term: int,
     candidate_last: LogPosition,
 ) -> Ballot:
-    """Return the ballot to persist before answering a RequestVote.
+    """Return the state to persist before responding to a RequestVote request.
 
-    The vote is granted when the returned ballot names the candidate in its term, so a retry
-    of a request whose answer was lost gets the same answer.
+    The vote is granted if the returned state names the candidate in the candidate's term. A request that is
+    retried after a lost response therefore gets the same result.
+
+    Source: Raft paper, Figure 2 (RequestVote RPC, receiver steps 1 and 2).
 
     Args:
-        ballot: our ballot, as it is on disk.
-        last: where our log ends.
-        configuration: the latest one in our log.
-
-    Source: Figure 2, RequestVote RPC, receiver steps 1 and 2.
+        hard_state: This server's persisted state.
+        last: The position of this server's last entry.
+        configuration: The latest configuration in this server's log.
     """
     if candidate_term < ballot.term:
         return ballot
     ballot = ballot.at_term(candidate_term)
     if configuration.servers and not configuration.is_voter(candidate):
-        return ballot  # its term counts all the same, or it could never come back (§4.2.3)
+        # Adopt a non-voter's term anyway. Otherwise it would reject every leader as stale (§4.2.3).
+        return ballot
     if ballot.newborn is not None and not ballot.newborn.may_vote_for(candidate_last):
-        return ballot  # what this server promised in its former life is not known to it
+        return ballot  # This server may have lost earlier votes and acknowledgments along with its disk.
     if last > candidate_last:
         return ballot
     if ballot.voted_for is None:
@@ -175,7 +190,7 @@ def decide_vote(
 
 
 def grants(ballot: Ballot, candidate: str, candidate_term: int) -> bool:
-    """Tell whether ``ballot`` holds a vote for ``candidate`` in ``candidate_term``."""
+    """Return whether ``hard_state`` records a vote for ``candidate`` in ``candidate_term``."""
     return ballot.term == candidate_term and ballot.voted_for == candidate
 
 
@@ -187,7 +202,7 @@ def would_vote(
     candidate_term: int,
     candidate_last: LogPosition,
 ) -> bool:
-    """Answer a pre-vote: would we vote for ``candidate`` in that term?  Nothing changes.
+    """Return whether to grant a pre-vote to ``candidate``. A pre-vote changes no state.
 
     Source: dissertation §9.6.
     """
@@ -201,12 +216,12 @@ def would_vote(
 
 
 def majority(voters: int) -> int:
-    """Smallest number of servers such that any two such groups share one."""
+    """Return the quorum size: the smallest count for which any two sets of that many voters intersect."""
     return voters // 2 + 1
 
 
 def is_elected(configuration: Configuration, votes: Collection[str]) -> bool:
-    """Tell whether ``votes`` (a set of server ids) is a majority of the voters."""
+    """Return whether the server IDs in ``votes`` form a quorum of ``configuration``."""
     voters = configuration.voters
     granted = sum(1 for voter in voters if voter.id in votes)
     return bool(voters) and granted >= majority(len(voters))

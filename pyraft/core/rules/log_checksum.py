@@ -1,15 +1,17 @@
-"""Whether two logs are one log: a running checksum over what their entries mean.  Pure.
+"""A running checksum over log entries, used to detect logs from different clusters.
 
-Raft compares index and term, and every young cluster has entries 1, 2 and 3 of terms 1 and 2.  So
-a server also names the checksum of its log, from the first entry on, at a few entries: its
-*lineage*.  Where two logs hold an entry of the same index and term, all before it is the same in
-both (§5.3, Log Matching), and so is the checksum.  If it is not, the logs are of two clusters, or
-one is damaged.  Where the terms differ nothing follows: that is how a deposed leader's log looks
-(Figure 7).
+Raft identifies an entry by index and term, but almost every new cluster has entries 1, 2 and 3 in terms 1 and
+2. Servers therefore also exchange ``LogChecksums``: the cumulative checksum of the log at a few checkpoints.
+In messages and snapshot metadata, the ``lineage`` field holds the encoded form.
 
-An entry counts with its term, type, data and extensions, and its index with its place.  Its time
-does not: the first members write the first entry each by itself.  For the same reason that one
-counts with their ids alone, in any order.
+If two logs contain an entry with the same index and term, they are identical up to that entry (§5.3, Log
+Matching), so their checksums must be equal there. A mismatch means that the logs belong to different clusters
+or that one is corrupt. If the terms differ, nothing can be concluded, because that is normal for the log of a
+former leader (Figure 7).
+
+The checksum covers each entry's term, type, data and extensions, and implicitly its index. It excludes the
+timestamp, because each initial member writes the first entry independently. For the same reason, the first
+entry contributes only its sorted server IDs.
 """
 
 from __future__ import annotations
@@ -31,11 +33,14 @@ _TERM = struct.Struct(">Q")
 _SPECIAL = struct.Struct(">BQQ")
 
 _PIECE_BYTES = 5 * 1024
-"""crc32 gives the interpreter away for more at once, and gets it back late where another thread computes."""
+"""The maximum input size of one ``crc32`` call.
+
+For larger inputs ``crc32`` releases the GIL, which is slow to reacquire while another thread is CPU-bound.
+"""
 
 
 class Mark(NamedTuple):
-    """The checksum of a log up to and with the entry at index ``entry``, which is of ``term``."""
+    """The checksum of a log up to and including the entry with index ``entry`` and term ``term``."""
 
     entry: int
     term: int
@@ -43,13 +48,14 @@ class Mark(NamedTuple):
 
 
 class Lineage(NamedTuple):
-    """What a log holds, in a few numbers.
+    """A compact summary of a log's contents.
 
     Attributes:
-        since: the checksums are of the entries after this one.  0: of all; more where a log began without
-            any, because an older version or another library had written what came before.
-        marks: at the powers of two, so that any two logs have some in common; where the latest terms begin,
-            for there logs part; and where it matters.
+        since: The checksums cover the entries after this index. It is 0 unless an older version or another
+            library wrote the start of the log without checksums.
+        checkpoints: The checksums at indexes that are powers of two, so that any two logs have some in
+            common; at the first entries of recent terms, where logs can diverge; and at any position that a
+            request refers to.
     """
 
     since: int
@@ -57,14 +63,14 @@ class Lineage(NamedTuple):
 
 
 def add_to_checksum(value: int, logs: Sequence[Log]) -> int:
-    """The checksum after ``logs``, which follow each other; ``value`` is the one before them."""
+    """Return the checksum ``value`` extended by the consecutive entries ``logs``."""
     if not logs:
         return value
-    if len(logs) == 1:  # a single command, as nearly all are that somebody waits for
+    if len(logs) == 1:  # Fast path for a single command, the common case when latency matters.
         log = logs[0]
         if log.type is COMMAND and not log.extensions and len(log.data) < _PIECE_BYTES:
             return crc32(log.data + _TERM.pack(log.term), value)
-    if logs[0].term == logs[-1].term:  # terms never decrease along a log
+    if logs[0].term == logs[-1].term:  # Terms never decrease, so all entries have the same term.
         return _add_run(value, logs)
     for _, run in groupby(logs, key=attrgetter("term")):
         value = _add_run(value, list(run))
@@ -74,7 +80,7 @@ def add_to_checksum(value: int, logs: Sequence[Log]) -> int:
 def _add_run(value: int, logs: Sequence[Log]) -> int:
     term = _TERM.pack(logs[0].term)
     parts = [log.data if log.type is COMMAND and not log.extensions else _special(log) for log in logs]
-    parts.append(b"")  # one more term at the end
+    parts.append(b"")  # Makes join() put the term after the last entry too.
     data = term.join(parts)
     if len(data) <= _PIECE_BYTES:
         return crc32(data, value)
@@ -86,7 +92,7 @@ def _add_run(value: int, logs: Sequence[Log]) -> int:
 
 def _special(log: Log) -> bytes:
     data = log.data
-    if not log.type and not log.extensions:  # a store of a user's may give the type as a mere number
+    if not log.type and not log.extensions:  # A custom log store may return the type as a plain int.
         return data
     if log.index == 1 and log.type is LogType.CONFIGURATION:
         data = _first_members(data)
@@ -102,21 +108,25 @@ def _first_members(data: bytes) -> bytes:
 
 
 def data_of_its_own(now: int) -> bytes:
-    """For a no-op that nobody else writes; ``now`` in nanoseconds since 1970, where a clock may stand before that."""
+    """Return data that makes a no-op entry unique to the server that writes it.
+
+    Args:
+        now: Nanoseconds since the Unix epoch. May be negative if the clock is wrong.
+    """
     return (now % (1 << 64)).to_bytes(8, "big")
 
 
 def encode_lineage(lineage: Lineage) -> bytes:
-    """As it goes over the wire and into a snapshot's description."""
+    """Encode the checksums for a message or for snapshot metadata."""
     return _SINCE.pack(lineage.since) + b"".join([_MARK.pack(*mark) for mark in lineage.marks])
 
 
 encode_one = struct.Struct(">QQQI").pack
-"""``encode_lineage`` of one mark: since, and the mark's entry, term and value."""
+"""Encode checksums that have a single checkpoint, given ``since`` and the checkpoint's index, term and value."""
 
 
 def decode_lineage(data: bytes) -> Lineage | None:
-    """What ``data`` says; None if it says nothing, or nothing that this version understands."""
+    """Decode the checksums, or return None if ``data`` is empty or has an unknown format."""
     if len(data) < _SINCE.size or (len(data) - _SINCE.size) % _MARK.size:
         return None
     marks = tuple(Mark(*numbers) for numbers in _MARK.iter_unpack(data[_SINCE.size :]))
@@ -126,10 +136,14 @@ def decode_lineage(data: bytes) -> Lineage | None:
 def contradiction(
     own_since: int, own_mark: Callable[[Mark], Mark | None], theirs: Lineage | None
 ) -> Mark | None:
-    """The first entry that shows that two logs are not one log; None if nothing does.
+    """Return the first of the peer's checkpoints that proves that the logs differ, or None.
 
     Args:
-        own_mark: our own mark at the index of the given one; None if we cannot say.
+        own_since: The ``since`` of the local checksums. Checksums with different starting points are not
+            comparable.
+        own_checkpoint: Returns the local checkpoint at the same index as its argument, or None if it is
+            unknown.
+        theirs: The peer's checksums, if it sent any.
     """
     if theirs is None or theirs.since != own_since:
         return None

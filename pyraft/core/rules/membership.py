@@ -1,13 +1,10 @@
-"""Which configuration is in force, and how a server without a past joins.  Pure.
+"""Rules for tracking the active configuration and for changing cluster membership.
 
-Source: dissertation §4.1 (a configuration is used as soon as it is in the log).
+A configuration takes effect as soon as it is appended to the log. Each change adds or removes at most one
+voter, so every quorum of the old configuration intersects every quorum of the new one, and two leaders cannot
+be elected in the same term.
 
-What a change of membership makes of a configuration.  Pure.
-
-One server at a time: any majority of the old configuration then shares a server with any
-majority of the new one, so no two leaders can be elected side by side.
-
-Source: dissertation §4.1 (single-server changes; §4.3 describes the others, which are not here).
+Source: dissertation §4.1 (single-server changes). Joint consensus (§4.3) is not implemented.
 """
 
 from __future__ import annotations
@@ -31,25 +28,26 @@ class Configurations:
     committed_index: int = 0
 
     def with_appended(self, configuration: Configuration, index: int) -> Configurations:
-        """After a configuration entry was appended at ``index``: in force at once.
+        """Return the state after a configuration entry is appended at ``index``.
 
-        The one before it is committed then: a leader appends no second one earlier (§4.1).
+        The new configuration takes effect immediately. The previous one must be committed, because a leader
+        does not append a change while another is uncommitted (§4.1).
         """
         return Configurations(configuration, index, self.latest, self.latest_index)
 
     def with_commit(self, commit_index: int) -> Configurations:
-        """After everything up to ``commit_index`` was committed."""
+        """Return the state after the log is committed up to ``commit_index``."""
         if self.committed_index < self.latest_index <= commit_index:
             return Configurations(self.latest, self.latest_index, self.latest, self.latest_index)
         return self
 
     @classmethod
     def of_snapshot(cls, configuration: Configuration, index: int) -> Configurations:
-        """What a snapshot says: its configuration is committed."""
+        """Return the state for a snapshot's configuration, which is always committed."""
         return cls(configuration, index, configuration, index)
 
     def with_snapshot(self, configuration: Configuration, index: int) -> Configurations:
-        """After a snapshot took the place of the log's beginning; entries behind it stay."""
+        """Return the state after a snapshot replaces a prefix of the log and later entries are kept."""
         if self.latest_index <= index:
             return Configurations.of_snapshot(configuration, index)
         if self.committed_index <= index:
@@ -57,14 +55,17 @@ class Configurations:
         return self
 
     def with_truncation(self, first_dropped: int) -> Configurations:
-        """After the entries from ``first_dropped`` on were dropped: roll back (§4.1)."""
+        """Return the state after the log is truncated from ``first_dropped`` on.
+
+        If the latest configuration is truncated, the committed one takes effect again (§4.1).
+        """
         if self.latest_index >= first_dropped:
             return Configurations(self.committed, self.committed_index, self.committed, self.committed_index)
         return self
 
 
 class Change(Enum):
-    """The kinds of change; the values are the names of the calls."""
+    """The kind of a membership change. Each value is the name of the corresponding ``Raft`` method."""
 
     ADD_VOTER = "add_voter"
     ADD_NONVOTER = "add_nonvoter"
@@ -74,7 +75,10 @@ class Change(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """One change.  ``prev_index`` ≠ 0: only if the configuration in force has that log index."""
+    """A requested membership change.
+
+    If ``prev_index`` is not 0, the change applies only if the latest configuration has that log index.
+    """
 
     kind: Change
     id: str
@@ -93,26 +97,26 @@ class MembershipChange:
 
 
 def next_configuration(current: Configuration, index: int, change: MembershipChange) -> Configuration:
-    """The configuration after ``change``.
+    """Return the configuration that results from applying ``change``.
 
     Args:
-        current: the one in force.
-        index: its log index.
+        current: The latest configuration.
+        index: The log index of ``current``.
 
     Raises:
-        ConfigError: the change is illegal; the text says why.
+        ConfigError: If the change is invalid or its ``prev_index`` is stale.
     """
     if change.prev_index and change.prev_index != index:
         raise ConfigError(
-            f"{change}: configuration changed since {change.prev_index} (latest is {index}): read it with "
-            f"get_configuration(), decide anew, and pass its index"
+            f"{change}: configuration changed since {change.prev_index} (latest is {index}). Read it again "
+            "with get_configuration(), and retry with its index if the change is still needed"
         )
     servers = _changed(current, change)
     try:
         after = Configuration(servers)
         check_configuration(after)
     except ConfigError as error:
-        raise ConfigError(f"{change} would make a cluster that cannot work: {error}") from None
+        raise ConfigError(f"{change} would result in an invalid configuration: {error}") from None
     return after
 
 
@@ -140,7 +144,7 @@ def _changed(current: Configuration, change: MembershipChange) -> tuple[Server, 
     if change.kind is Change.ADD_VOTER:
         return _with(current, Server(change.id, change.address))
     if change.kind is Change.ADD_NONVOTER:
-        # A voter keeps its vote: this call then only moves it to another address.
+        # An existing voter stays a voter; the call then only changes its address.
         suffrage = known.suffrage if known is not None else Suffrage.NONVOTER
         return _with(current, Server(change.id, change.address, suffrage))
     if known is None:
@@ -152,7 +156,7 @@ def _changed(current: Configuration, change: MembershipChange) -> tuple[Server, 
 
 
 def _with(current: Configuration, changed: Server) -> tuple[Server, ...]:
-    """The members with ``changed`` in the place of its namesake, or at the end."""
+    """Return the servers with ``changed`` replacing the one that has its ID, or appended if there is none."""
     if current.find(changed.id) is None:
         return (*current.servers, changed)
     return tuple(changed if server.id == changed.id else server for server in current.servers)

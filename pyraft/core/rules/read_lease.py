@@ -1,7 +1,9 @@
-"""How long a leader is the only one, by what voters promised it.  Pure: instants are arguments.
+"""Rules for computing the leader's read lease from the voters' lease grants.
 
-A promise says: for so many seconds from now on I elect nobody but you.  The voter counts from when the question came,
-by its clock; the leader from when it sent it, by its own, and uses a part of that time only.
+With a lease grant, a voter guarantees that it will not help elect a different leader for a given number of
+seconds. The voter measures that time on its own clock from when it receives the request. The leader measures
+it on its own clock from when it sent the request, which is earlier, and uses only a fraction of it to allow
+for clock drift.
 
 Source: dissertation §6.4.1.
 """
@@ -15,27 +17,32 @@ from .membership import Configurations
 from .timing import majority_contact
 
 SLOWEST_CLOCK = 0.8
-"""Of a promised time so much counts: clocks may be steered by a tenth either way (adjtimex), and 0.9 / 1.1 is 0.82."""
+"""The fraction of a grant that the leader relies on.
+
+``adjtimex`` can slew each clock by 10% in either direction, so the worst rate ratio is 0.9 / 1.1 = 0.82.
+"""
 
 
 def lease_seconds(promised: float, longest: float) -> float:
-    """For how long a promise of ``promised`` seconds counts, from when it was asked for.
+    """Return how many seconds the leader may rely on a grant, measured from when it sent the request.
 
     Args:
-        longest: after so many seconds without an answer the leader steps down anyway.
+        granted: The duration of the grant in seconds.
+        limit: The number of seconds without a response after which the leader steps down.
     """
     return min(promised * SLOWEST_CLOCK, longest)
 
 
 def lease_ends(configurations: Configurations, leader: str, promises: Mapping[str, float]) -> float:
-    """The instant until which nobody but ``leader`` can have been elected; -inf: there is no telling.
+    """Return the time until which no other leader can be elected, or ``-inf`` if there is no lease.
 
-    A later leader needs the vote of somebody who is in every majority's way, so promises of a majority of the voters
-    do, where the candidates go by the same voters, or by ones that differ in a single server.  While a change of
-    members is not committed, or the leader has no vote itself, the voters are asked instead.
+    Any new leader needs a quorum of votes, and that quorum intersects the quorum that granted the lease,
+    provided that the candidate's configuration differs from the leader's by at most one voter. While a
+    configuration change is uncommitted, or if the leader is not a voter, there is no lease and reads must be
+    confirmed by a quorum.
 
     Args:
-        promises: by the voters' ids, the instants until which what each promised counts.
+        grants: The expiry time of each voter's grant, by server ID.
     """
     voters = configurations.latest.voters
     if configurations.latest_index != configurations.committed_index:

@@ -1,6 +1,6 @@
-"""Where two logs agree, and where to go on.  Pure.
+"""Rules for finding where two logs match and where replication should resume.
 
-Source: Raft paper, Figure 2 (AppendEntries RPC), §5.3.
+Source: Raft paper, Figure 2 (AppendEntries RPC) and §5.3.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from .election import LogPosition
 
 
 def is_contiguous(prev_log_entry: int, prev_log_term: int, entries: Sequence[Log], leader_term: int) -> bool:
-    """Tell whether ``entries`` follow the entry before them without a gap and in order of terms.
+    """Return whether ``entries`` follow the previous entry with consecutive indexes and valid terms.
 
-    No leader has entries of a later term than its own.
+    Terms must not decrease and must not exceed the leader's term.
     """
     expected, term = prev_log_entry + 1, prev_log_term
     for entry in entries:
@@ -27,16 +27,17 @@ def is_contiguous(prev_log_entry: int, prev_log_term: int, entries: Sequence[Log
 def count_already_stored(
     entries: Sequence[Log], last_index: int, term_at: Callable[[int], int | None], snapshot_index: int = 0
 ) -> int:
-    """How many of ``entries``, from the first on, our log holds already.
+    """Return how many leading ``entries`` the local log already contains.
 
-    What a snapshot covers is committed, so every leader has it as it is here (§5.4.3), even
-    if the entries themselves are gone; where it ends, the term is known, and checked.
+    The remaining entries are either new or start with a conflict: an entry with the same index but a
+    different term. Only a conflict may truncate the log. A request that merely repeats stored entries may be
+    a delayed one, and truncating after it would discard acknowledged entries.
 
-    What follows is either new or the start of a conflict: the first entry with the same
-    index and another term.  A request that only repeats what we have truncates nothing: it
-    may be an old one that was overtaken.
+    Entries covered by the snapshot count as stored even if they were compacted, because they are committed
+    and therefore identical on every leader (§5.4.3). The term at the snapshot's last index is known and is
+    checked.
 
-    Source: Figure 2, AppendEntries RPC, receiver steps 3 and 4.
+    Source: Raft paper, Figure 2 (AppendEntries RPC, receiver steps 3 and 4).
     """
     for count, entry in enumerate(entries):
         if entry.index < snapshot_index:
@@ -47,12 +48,11 @@ def count_already_stored(
 
 
 def went_another_way(snapshot: LogPosition, index: int, term: int) -> bool:
-    """Whether a log with an entry of ``term`` at ``index`` does not hold what ``snapshot`` stands for.
+    """Return whether a log with an entry of ``term`` at ``index`` has diverged from ``snapshot``.
 
-    A snapshot is of committed entries, so no leader's log does that, but for one from outside
-    (Raft.restore) whose leader was lost before a majority had it.
-
-    Source: §5.3, Log Matching: terms never decrease along a log.
+    Terms never decrease along a log (§5.3), so an earlier entry with a higher term also proves divergence. A
+    snapshot normally covers only committed entries, which every leader has. The exception is a user restore
+    (``Raft.restore``) whose leader failed before a quorum stored the snapshot.
     """
     return (
         term > snapshot.term if index < snapshot.index else index == snapshot.index and term != snapshot.term
@@ -60,33 +60,32 @@ def went_another_way(snapshot: LogPosition, index: int, term: int) -> bool:
 
 
 def next_index_after_rejection(next_index: int, last_log_hint: int) -> int:
-    """Where to retry after a follower did not find the entry before ``next_index``, and did not say more.
+    """Return the next index to try after a follower rejects a request without a conflict hint (§5.3).
 
-    One step back: with a larger one we could jump over the few entries that a follower keeps behind its
-    snapshot, and would send it an older one.
+    The leader backs up one entry at a time. A larger step could skip the few entries that the follower
+    retains around its snapshot, and the leader would then send it an older snapshot.
 
     Args:
-        next_index: of the request that was refused.
-        last_log_hint: the follower's last index: a shorter log is skipped in one step.
-
-    Source: §5.3.
+        next_index: The next index used for the rejected request.
+        last_log_hint: The follower's last index. If its log is shorter, the leader jumps directly to its end.
     """
     return max(1, min(next_index - 1, last_log_hint + 1))
 
 
 def agreement_bound(term_at: Callable[[int], int | None], oldest: int, index: int, term: int) -> LogPosition:
-    """The last position up to ``index`` whose term is at most ``term``: no later one can agree.
+    """Return the last position at or before ``index`` whose term is at most ``term``.
 
-    Terms never decrease along a log, so if another log has ``term`` at ``index``, the two
-    differ wherever this one has a later term.  Both sides apply this in turn, the follower to
-    its own log and then the leader to its own, and so skip a whole term in one round trip.
+    Terms never decrease along a log. If the other log has ``term`` at ``index``, it cannot match this log at
+    any earlier entry that has a higher term here. The follower applies this function to its log, and the
+    leader then applies it to its own log with the follower's result, which skips whole terms in one round
+    trip.
+
+    Source: Raft paper, the optimization at the end of §5.3.
 
     Args:
-        term_at: of this log; None where it does not reach.
-        oldest: the oldest index whose term this log knows; returned if all later terms are above.
-        index: where to begin, at most the end of this log.
-
-    Source: §5.3, the optimisation at its end.
+        term_at: Returns the term at an index of this log, or None if the entry is not available.
+        oldest: The oldest index whose term is known. It is returned if all later entries have a higher term.
+        index: The index to search back from. Must not exceed the last index of this log.
     """
     low, high = oldest, index
     while low < high:
@@ -100,10 +99,10 @@ def agreement_bound(term_at: Callable[[int], int | None], oldest: int, index: in
 
 
 def next_index_after_hint(next_index: int, agreement: int) -> int:
-    """Where to retry after a follower said how far the logs can agree at most.
+    """Return the next index to try after a follower rejects a request with a conflict hint.
 
     Args:
-        next_index: of the request that was refused.
-        agreement: index of the ``agreement_bound`` of our log, applied to the follower's hint.
+        next_index: The next index used for the rejected request.
+        agreement: The index that ``agreement_bound`` returns for the leader's log and the follower's hint.
     """
     return max(1, min(next_index - 1, agreement + 1))

@@ -1,4 +1,4 @@
-"""How long to wait.  Pure: the clock's instants and the random numbers are arguments."""
+"""Rules for timeouts and backoff. Callers pass in the times and the random number generator."""
 
 from __future__ import annotations
 
@@ -11,34 +11,34 @@ if TYPE_CHECKING:
     import random
 
 SHORTEST_BACK_OFF = 0.01
-"""Seconds before the first retry at a peer that failed."""
+"""The delay in seconds before the first retry of a failed request."""
 
 
 def randomized(shortest: float, rng: random.Random) -> float:
-    """A duration from [shortest, 2 * shortest), drawn anew each time.
+    """Return a random duration in ``[minimum, 2 * minimum)``.
 
-    Source: §5.2: split votes are then rare and end quickly.
+    Randomized timeouts make split votes rare and quick to resolve (§5.2).
     """
     return shortest * (1.0 + rng.random())
 
 
 def heartbeat_interval(heartbeat_timeout: float, rng: random.Random) -> float:
-    """Seconds until the next heartbeat: a tenth to a fifth of the followers' patience."""
+    """Return the seconds until the next heartbeat: between a tenth and a fifth of the heartbeat timeout."""
     return randomized(heartbeat_timeout / 10, rng)
 
 
 def back_off(failures: int, longest: float) -> float:
-    """Seconds to leave a peer alone after so many failures in a row: doubling, bounded."""
+    """Return the retry delay in seconds after consecutive ``failures``, doubling each time up to a maximum."""
     if failures <= 0:
         return 0.0
     return float(min(longest, SHORTEST_BACK_OFF * 2 ** min(failures - 1, 16)))
 
 
 def majority_contact(contacts: Collection[float]) -> float:
-    """The latest instant that a majority of the voters has answered for.
+    """Return the latest time that a quorum of ``contacts`` is at or after.
 
     Args:
-        contacts: for every voter, when the latest request was sent that it answered.
+        contacts: For each voter, the send time of the latest request that it responded to.
     """
     if not contacts:
         return float("inf")
@@ -47,13 +47,14 @@ def majority_contact(contacts: Collection[float]) -> float:
 
 
 def lease_ends_at(contacts: Collection[float], lease: float) -> float:
-    """The instant until which a majority of the voters has been heard from recently enough.
+    """Return the time at which the leader must step down unless more voters respond.
+
+    Source: dissertation §6.2 (a leader that cannot reach a quorum steps down) and §6.4.1 (time is measured
+    from when the request was sent).
 
     Args:
-        contacts: for every voter the instant at which the last request was *sent* that it
-            answered; the leader counts itself with the present instant.
-        lease: seconds that an answer is good for.
-
-    Source: dissertation §6.2 (who reaches no majority steps down) and §6.4.1 (from when the question was sent).
+        contacts: For each voter, the time at which the leader *sent* the latest request that the voter
+            responded to. The leader passes the current time for itself.
+        lease: The number of seconds for which a response counts as recent.
     """
     return majority_contact(contacts) + lease

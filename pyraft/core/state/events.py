@@ -1,6 +1,6 @@
-"""What the main thread's inbox receives: facts, in the past tense.
+"""Events delivered to the main thread's inbox.
 
-Besides these, requests of other servers arrive as ``transport.base.IncomingRpc``.
+The inbox also receives requests from other servers, as ``transport.base.IncomingRpc``.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ProposalsWaiting:
-    """A poke: look at the proposal queue, or there may be room for more of it now."""
+    """The proposal queue has new entries, or the leader may have capacity for more of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerMatched:
-    """A peer's log is durable and equal to ours up to ``index``."""
+    """A peer has durably stored the leader's log up to ``index``."""
 
     session: Session
     index: int
     took: float | None = None
-    """Seconds from sending entries to this answer; None if there were none."""
+    """The round-trip time in seconds, or None if the request carried no entries."""
 
 
 @dataclass(frozen=True, slots=True)
 class HigherTermSeen:
-    """A peer answered a leader's request from a term above the leader's."""
+    """A peer responded to the leader with a higher term."""
 
     session: Session
     term: int
@@ -47,7 +47,7 @@ class HigherTermSeen:
 
 @dataclass(frozen=True, slots=True)
 class VoteReceived:
-    """A voter answered, or could not be reached (``response`` None)."""
+    """A voter responded to a vote or pre-vote request. ``response`` is None if it was unreachable."""
 
     election: object
     voter: str
@@ -56,7 +56,10 @@ class VoteReceived:
 
 @dataclass(frozen=True, slots=True)
 class DoubleLookedFor:
-    """Whether another server with our id runs where the cluster looks for us: ``text`` says so, or is None."""
+    """The check for another server with this server's ID has finished.
+
+    ``text`` describes the duplicate found at the configured address, or is None if there is none.
+    """
 
     asked_by: object
     text: str | None
@@ -64,7 +67,7 @@ class DoubleLookedFor:
 
 @dataclass(frozen=True, slots=True)
 class StandingHeard:
-    """A server that was asked said what it has on disk."""
+    """A peer reported its persistent state."""
 
     peer: str
     standing: Standing
@@ -72,16 +75,17 @@ class StandingHeard:
 
 @dataclass(frozen=True, slots=True)
 class LeaderRequest:
-    """Somebody asked for what only a leader can do.  Every other role refuses it."""
+    """An API call that only the leader can serve. Other roles reject it."""
 
     future: RaftFuture[Any]
 
 
 @dataclass(frozen=True, slots=True)
 class MembershipRequested(LeaderRequest):
-    """Somebody called add_voter() or one of its siblings.
+    """The application requested a membership change, for example with ``add_voter()``.
 
-    ``deadline``: until when it may wait for its turn, an instant of the runtime's clock, or None.
+    ``deadline`` is the time on the runtime's clock until which the change may stay queued, or None for no
+    limit.
     """
 
     change: MembershipChange
@@ -90,7 +94,7 @@ class MembershipRequested(LeaderRequest):
 
 @dataclass(frozen=True, slots=True)
 class AddressLookedAt:
-    """Whoever is at a member's new address was asked.  ``refusal``: why the change cannot be meant, or None."""
+    """A member's new address has been probed. ``rejection`` is the reason to reject the change, or None."""
 
     request: MembershipRequested
     refusal: ConfigError | None
@@ -98,7 +102,10 @@ class AddressLookedAt:
 
 @dataclass(frozen=True, slots=True)
 class TransferRequested(LeaderRequest):
-    """Somebody called leadership_transfer().  ``target`` None: to the most up to date voter."""
+    """The application called ``leadership_transfer()``.
+
+    If ``target`` is None, the leader picks the most up-to-date voter.
+    """
 
     target: str | None
     address: str | None
@@ -106,7 +113,9 @@ class TransferRequested(LeaderRequest):
 
 @dataclass(frozen=True, slots=True)
 class TransferAnswered:
-    """The server that is to take over answered, or not (``error``); ``future`` says which transfer."""
+    """The transfer target responded, or the request failed with ``error``. ``future`` identifies the
+    transfer.
+    """
 
     future: RaftFuture[Any]
     error: RaftError | None
@@ -114,55 +123,64 @@ class TransferAnswered:
 
 @dataclass(frozen=True, slots=True)
 class VerifyRequested(LeaderRequest):
-    """Somebody called verify_leader()."""
+    """The application called ``verify_leader()``."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderQuestion:
-    """Another thread of this server asks what only a leader knows.  Every other role answers with an error."""
+    """A request from another thread of this server that only the leader can serve.
+
+    Other roles respond with an error.
+    """
 
     answer: Callable[[Any], None]
 
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexAsked(LeaderQuestion):
-    """The reader thread wants the read index: an int, or a RaftError."""
+    """The read thread requests a read index. The response is an ``int`` or a ``RaftError``."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestorePlace:
-    """Where a snapshot from outside is to stand, and with which members."""
+    """The log position and configuration that the leader assigns to a user restore."""
 
     index: int
     term: int
     configuration: Configuration
     configuration_index: int
     lineage: bytes
-    """Of the log that goes on there."""
+    """The encoded checksums of the log that continues from this position."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreAsked(LeaderQuestion):
-    """The snap thread has a snapshot from outside: it wants a RestorePlace, or gets a RaftError."""
+    """The snapshot thread requests a position for a user restore.
+
+    The response is a ``RestorePosition`` or a ``RaftError``.
+    """
 
     meta: SnapshotMeta
     future: RaftFuture[None]
     deadline: float | None
-    """Until when commands wait for it, an instant of the runtime's clock."""
+    """The time on the runtime's clock until which commands wait for the restore."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreRead(LeaderQuestion):
-    """All bytes are there, and our FSM is about to read them: reads wait from the answer, None, on."""
+    """The user's snapshot has been received in full, and the FSM is about to restore it.
+
+    Once the leader responds with None, reads are held back until the restore finishes.
+    """
 
     future: RaftFuture[None]
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreWritten(LeaderQuestion):
-    """It is written but for ``sink.close()``, and our FSM has read it.
+    """The FSM has restored the user's snapshot, and only ``sink.close()`` remains to make it durable.
 
-    The answer is None, or a RaftError: then it is to be cancelled.
+    The response is None on success, or a ``RaftError`` if the snapshot must be canceled.
     """
 
     meta: SnapshotMeta
@@ -172,30 +190,31 @@ class RestoreWritten(LeaderQuestion):
 
 @dataclass(frozen=True, slots=True)
 class RestoreEnded:
-    """The snap thread could not write it."""
+    """The snapshot thread failed to write the user's snapshot."""
 
     future: RaftFuture[None]
 
 
 @dataclass(frozen=True, slots=True)
 class PeerHeard:
-    """A peer answered a request that was sent after somebody had asked for a round."""
+    """A peer responded to a request that was sent after a pending read round or quorum probe started."""
 
     session: Session
 
 
 @dataclass(frozen=True, slots=True)
 class ForeignLogFound:
-    """A peer refused a request because its log and ours are not one log."""
+    """A peer rejected a request because its log checksums do not match the leader's."""
 
     session: Session
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotTaken:
-    """A snapshot of our own is durable: the entries that it covers are not needed any more.
+    """A local snapshot is durable, so the entries that it covers can be compacted.
 
-    ``finish`` tells those who asked for it, once that has been noted.
+    The main thread calls ``finish`` after recording the snapshot, which notifies the callers that requested
+    it.
     """
 
     meta: SnapshotMeta
@@ -204,26 +223,26 @@ class SnapshotTaken:
 
 @dataclass(frozen=True, slots=True)
 class ConfigReloaded:
-    """Somebody called reload_config(): these are the settings from now on."""
+    """The application called ``reload_config()``."""
 
     config: Config
 
 
 @dataclass(frozen=True, slots=True)
 class CompactFurther:
-    """There are more old entries to drop than one step takes."""
+    """The previous compaction step left more entries to delete."""
 
 
 @dataclass(frozen=True, slots=True)
 class CampaignRequested:
-    """Somebody called campaign()."""
+    """The application called ``campaign()``."""
 
     future: RaftFuture[None]
 
 
 @dataclass(frozen=True, slots=True)
 class BootstrapRequested:
-    """Somebody called Raft.bootstrap_cluster()."""
+    """The application called ``Raft.bootstrap_cluster()``."""
 
     configuration: Configuration
     future: RaftFuture[None]
@@ -231,11 +250,11 @@ class BootstrapRequested:
 
 @dataclass(frozen=True, slots=True)
 class NodeFailed:
-    """Another thread of this server cannot go on, so the server must not."""
+    """Another thread of this server hit a fatal error, so the server must stop."""
 
     error: NodeFailedError
 
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """Somebody called Raft.shutdown()."""
+    """The application called ``Raft.shutdown()``."""

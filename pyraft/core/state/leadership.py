@@ -1,8 +1,9 @@
-"""What a leader's threads share: one leadership, and one session for each peer.
+"""State shared between a leader's main thread and its replication threads.
 
-The leader ends a session *before* any change that another leader's entries make, and a
-replicator looks at its session only *after* it has read what it is about to send.  So a
-deposed leader's thread cannot send a mix of two logs under its old term.
+The main thread invalidates each ``PeerReplication`` *before* it lets another leader's entries modify the log.
+A replicator checks validity *after* it has read the entries that it is about to send. If the check passes,
+the entries were read before any such modification, so a former leader can never send a mix of two logs under
+its old term.
 """
 
 from __future__ import annotations
@@ -16,30 +17,31 @@ from ...messages import AppendEntriesRequest
 
 
 class Leadership:
-    """One leader's time in office, as its threads may see it.
+    """The shared state of one term as leader.
 
-    Written by the main thread, read by all; plain attributes, each replaced in one step.
+    Unless noted otherwise, the main thread writes the attributes and any thread may read them. No lock is
+    needed, because each update is a single assignment.
 
     Attributes:
-        term: that it was elected in; it never changes.
-        alive: False once another role has begun.
-        commit_index: the leader's.
-        write_began_at: when the log write under way began, or None.  A disk that stalls
-            must cause a failover, so nobody sends anything once it is too old.
-        config: the server's settings; replaced whole when they are reloaded.
-        sessions: of the present peers, for people who look; replaced whole.
-        asked_at: when the oldest question was asked that waits for a majority's answers;
-            infinite if there is none.
-        probed_at: when the running quorum probe started (roles/quorum_probe.py); infinite if there is none.
-        is_readable: the commit index covers all that was ever acknowledged, and the FSM has nothing
-            that is not committed.
-        is_lease_over: another server was, or is about to be, told to stand: the promises of the
-            voters do not count any more, whatever becomes of it.  That may be heard late, so it
-            stays so until the end of this leadership.
-        latest_request: the one that was made last for any of the peers, so that the others get the same.  Any
-            thread replaces it.
-        lease: by which configurations it was counted, and until when it lasts (leases.py).  Any
-            thread replaces it.
+        term: The term in which this leader was elected. Never changes.
+        alive: False once the server has left the leader role.
+        commit_index: The leader's commit index.
+        write_started_at: The start time of the log write in progress, or None. If the write takes too long,
+            the leader stops sending, so that a stalled disk causes a failover.
+        config: The server's settings. Replaced on reload.
+        peers: The replication state of each current peer, by server ID. Replaced, never mutated.
+        read_requested_at: The arrival time of the oldest request that awaits quorum confirmation, or
+            infinity.
+        probed_at: The start time of the running quorum probe (leader/quorum_probe.py), or infinity.
+        is_readable: Whether the commit index covers every acknowledged write and the FSM holds no uncommitted
+            state.
+        is_lease_revoked: Whether another server has been, or is about to be, told to campaign. The voters'
+            lease grants are then void. The flag stays set for the rest of the term even if the transfer
+            fails, because the request may be delivered late.
+        latest_request: The request most recently built for any peer, cached for reuse by the others. Any
+            thread may replace it.
+        lease: The configurations for which the read lease was last computed, and its expiry time
+            (read_lease.py). Any thread may replace it.
     """
 
     __slots__ = (
@@ -73,25 +75,29 @@ class Leadership:
 
 
 class Session:
-    """One membership spell of one peer under one leadership.  Facts of another are dropped.
+    """The leader's replication state for one peer.
+
+    An instance covers one period of the peer's membership within one term. Events that refer to an outdated
+    instance are ignored.
 
     Attributes:
-        match_index: highest index known to be durable at the peer.  Main thread only.
-        contact: when the latest request was sent that the peer answered in our term.
-            Written by the peer's two threads, read by the main thread for its lease.
-        next_index: of the next entry to send; for people who look.
-        state: "probe", "replicate" or "snapshot"; for people who look, as is
-        in_flight: requests on the stream that the peer has not answered yet.
-        carries: tells how many bytes of entries count as being on their way; for people who look.
-        is_foreign: the peer's log is not ours.  Main thread writes.
-        is_leaving: the peer was removed; it is told, and may be gone already.
-        holds: what the peer acknowledged last on this session; it goes down when it refuses.
-            A peer that shows less has lost its log.
-        knows_committed: up to which entry the peer, on the present stream, acknowledged to know that it is
-            committed.  One that knows less has started anew.
-        promised_until: how long the peer's promise to elect nobody else counts, an instant of
-            ``Runtime.through_sleep``.  Written by the heartbeat thread, as is
-        is_released: whether it has heard that its promises are of no use any more.
+        match_index: The highest index known to be durable on the peer. Main thread only.
+        contact: The send time of the latest request that the peer responded to in this term. The peer's
+            replicator and heartbeat threads write it, and the main thread reads it to check for a quorum.
+        next_index: The index of the next entry to send. For status reporting.
+        state: "probe", "replicate" or "snapshot". For status reporting.
+        in_flight: The number of pipelined requests that await a response. For status reporting.
+        in_flight_bytes: Returns the size of the entries in flight. For status reporting.
+        is_foreign: Whether the peer's log belongs to another cluster. Written by the main thread.
+        is_leaving: Whether the peer was removed. The leader still notifies it, but it may already be down.
+        acked_index: The index that the peer last acknowledged; a rejection lowers it. A peer that reports a
+            lower index has lost its log.
+        acked_commit: The commit index that the peer has acknowledged on the current stream. A peer that
+            reports a lower one has restarted.
+        lease_granted_until: The expiry time of the peer's lease grant on the suspend-aware clock
+            (``Runtime.through_sleep``). Written by the heartbeat thread.
+        is_released: Whether the peer knows that its lease grant is no longer needed. Written by the heartbeat
+            thread.
     """
 
     __slots__ = (
@@ -124,7 +130,7 @@ class Session:
         self.carries: Callable[[], int] = int
         self.is_foreign = False
         self.is_leaving = False
-        self.contact = now  # a new leader gets one lease to reach its peers
+        self.contact = now  # Gives a new leader one leader_lease_timeout to reach the peer.
         self.promised_until = -inf
         self.is_released = False
         self._alive = True
@@ -134,20 +140,23 @@ class Session:
         return self._alive and self.leadership.alive
 
     def end(self) -> None:
-        """Nothing may be sent or counted for this session from now on."""
+        """Invalidate this state, so that no further requests are sent and no responses are counted."""
         self._alive = False
 
     def heard(self, sent_at: float) -> bool:
-        """The peer answered, in our term, a request sent at ``sent_at``.
+        """Record that the peer responded, in this term, to a request sent at ``sent_at``.
 
-        Returns whether somebody waits for that.  Two threads may do this at once; the loser
-        costs the lease one heartbeat, and a round one more, no more.
+        Two threads may race here and store the older time. That is safe: it only makes the contact look one
+        heartbeat older, which can delay a read round by one heartbeat.
+
+        Returns:
+            Whether a read round or a quorum probe is waiting for this response.
         """
         if sent_at > self.contact:
             self.contact = sent_at
         return sent_at > self.leadership.asked_at or sent_at > self.leadership.probed_at
 
     def may_send(self, now: float, patience: float) -> bool:
-        """False once the session ended, or while the leader's disk has stalled for too long."""
+        """Return False if this state was invalidated or a log write has been stalled for ``timeout`` seconds."""
         began = self.leadership.write_began_at
         return self.alive and (began is None or now - began < patience)

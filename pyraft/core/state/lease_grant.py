@@ -1,8 +1,9 @@
-"""What this server has promised its leader: for a while it helps nobody else into office, itself included.
+"""The follower's side of a read lease.
 
-Threads of the transport give promises with their answers to heartbeats, and the main thread keeps them when it is asked
-for a vote.  Each looks at what the other does under one lock: a promise that is given while a vote is on its way to the
-disk would be broken at once.
+While a grant is active, this server does not help elect any server other than the lease holder, including
+itself. Transport threads issue grants in heartbeat responses, and the main thread honors them when it handles
+vote requests. A single lock orders the two. Without it, a grant issued while a vote is being persisted would
+be violated as soon as that vote is sent.
 """
 
 from __future__ import annotations
@@ -14,24 +15,28 @@ from .node_state import NodeState
 
 
 class Promise:
-    """The latest one."""
+    """The most recent lease grant that this server issued."""
 
     def __init__(self, runtime: Runtime, state: NodeState) -> None:
-        """Begin with what may be left of one from before the start; whom it was given to is forgotten."""
+        """Assume that a grant from before the restart is still active and that its holder is unknown."""
         self._runtime = runtime
         self._state = state
         self._lock = runtime.lock()
         self._leader = ""
         self._is_electing = False
-        # This clock may stand still while the machine sleeps: then it is kept for longer than it has to be.
+        # This clock may stop while the machine is suspended. That is safe, because it only extends the grant.
         self.until = runtime.now() + state.ballot.bound_for if state.ballot.bound_for else -inf
 
     def give(self, leader: str, term: int, now: float, patience: float) -> float:
-        """Promise ``leader`` to elect nobody else; for how many seconds from ``now`` on.  Any thread.
+        """Grant a lease to ``leader``. May be called from any thread.
 
         Args:
-            term: that it leads.
-            patience: seconds; no longer than the disk knows of, so that a restart keeps it.
+            term: The leader's term.
+            duration: The requested duration in seconds. It is capped at the persisted maximum, so that the
+                grant is still honored after a restart.
+
+        Returns:
+            The granted duration in seconds from ``now``, or 0 if the term is stale or a vote is in progress.
         """
         with self._lock:
             ballot = self._state.ballot
@@ -43,21 +48,28 @@ class Promise:
         return seconds
 
     def give_back(self, term: int) -> None:
-        """The leader of ``term`` does not count on it any more.  Any thread."""
+        """End the grant early because the leader of ``term`` has released it. May be called from any thread."""
         with self._lock:
-            if self._state.ballot.term == term:  # else a later leader may have one by now
+            if self._state.ballot.term == term:  # Otherwise the grant may already belong to a later leader.
                 self.until = -inf
 
     def binds(self, candidate: str) -> bool:
-        """Whether ``candidate`` may not be elected now.  Who has the promise may: it leads no more if it stands."""
+        """Return whether an active grant forbids electing ``candidate``.
+
+        The lease holder itself may be elected: if it is campaigning, it has stepped down and no longer uses
+        the lease.
+        """
         return candidate != self._leader and self._runtime.now() < self.until
 
     def begin_electing(self, candidate: str) -> bool:
-        """Give no promise from now on until ``end_electing``; False if one binds already.  Main thread."""
+        """Suspend new grants until ``end_vote`` is called. Main thread only.
+
+        Returns False, and suspends nothing, if an active grant forbids electing ``candidate``.
+        """
         with self._lock:
             self._is_electing = not self.binds(candidate)
             return self._is_electing
 
     def end_electing(self) -> None:
-        """The ballot is on the disk."""
+        """Allow new grants again after the vote has been persisted."""
         self._is_electing = False

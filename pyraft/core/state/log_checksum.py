@@ -1,7 +1,8 @@
-"""The running checksum of one server's log: kept while entries pass, found again for any of them.
+"""The running checksum of the local log.
 
-The main thread writes; any thread reads.  Values are remembered at the ends of batches, thinned out
-as the log grows; for an entry in between, those from the nearest one on are read.
+The main thread updates it as entries are appended, and any thread may read it. The checksum is cached at the
+end of each batch, and the cache is thinned out as the log grows. For any other index, it is recomputed by
+reading the entries after the nearest cached value.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from ..rules.election import LogPosition
 from ..rules.log_checksum import Lineage, Mark, add_to_checksum, decode_lineage, encode_lineage, encode_one
 
 APART_ENTRIES = 512
-"""So many are read at most to find the checksum of one in between."""
+"""The target distance, in entries, between cached checksums. It bounds the reads needed for a lookup."""
 _APART_BYTES = 1024 * 1024
 _FEWEST_TO_THIN = 1024
 _MOST_STARTS = 16
@@ -30,43 +31,48 @@ _NO_MARK = Mark(0, 0, 0)
 
 
 class _Point(NamedTuple):
-    entry: int  # its index
+    entry: int  # The entry's index.
     value: int
-    size: int  # bytes of all entries up to here
+    size: int  # The cumulative size in bytes up to and including this entry.
 
 
 class RunningChecksum:
-    """Of the entries after ``since``; see rules/lineage.py for what it is made of.
+    """The cumulative checksum of the entries after index ``since``, as defined in rules/log_checksum.py.
 
     Attributes:
-        marks: at the powers of two, and where the latest terms begin.
+        checkpoints: The checksums at indexes that are powers of two and at the first entries of recent terms.
     """
 
     def __init__(self, read: Callable[[int, int, int], list[Log]]) -> None:
-        """Args: read: entries from the first index on, at most to the second, at most so many bytes."""
+        """Create the checksum of an empty log.
+
+        Args:
+            read: Reads entries, given the first index, the last index and a limit in bytes.
+        """
         self._read = read
         self.since = 0
         self.marks: tuple[Mark, ...] = ()
-        self._term = 0  # of the last entry
-        self._points = [_Point(0, 0, 0)]  # ascending; the last is the log's end
+        self._term = 0  # The term of the last entry.
+        self._points = [_Point(0, 0, 0)]  # In ascending order. The last point is the end of the log.
         self._thin_at = _FEWEST_TO_THIN
-        self._generation = 0  # odd while one count is being replaced by another
+        self._generation = 0  # A sequence lock: odd while reset() is replacing the state.
 
-    # -- any thread ------------------------------------------------------------------------
+    # -- Any thread --
 
     @property
     def end(self) -> int:
-        """Index of the last entry that is counted in."""
+        """The index of the last entry that the checksum covers."""
         return self._points[-1].entry
 
     def at(self, index: int) -> int | None:
-        """The checksum up to and with the entry at ``index``; None if it is not known here."""
+        """Return the checksum up to and including the entry at ``index``, or None if it is unknown."""
         points = self._points
         end = points[-1]
         if index == end.entry:
             return end.value
-        last_but_one = points[-2:][0]  # looked up once: main may append between two looks
-        if index == last_but_one.entry:  # what a leader has just appended to
+        # Read this only once, because the main thread may append between two reads.
+        last_but_one = points[-2:][0]
+        if index == last_but_one.entry:  # The common case on a leader: the entry before the newest batch.
             return last_but_one.value
         before = bisect_right(points, (index, inf)) - 1
         if before < 0 or index > end.entry:
@@ -76,43 +82,49 @@ class RunningChecksum:
             while first <= index:
                 logs = self._read(first, index, _READ_BYTES)
                 value, first = add_to_checksum(value, logs), first + len(logs)
-        except RaftError:  # compacted, or damaged: somebody else will say so
+        except RaftError:  # The entries are compacted or corrupt. Code that needs them reports the error.
             return None
         return value
 
     def lineage(self, *positions: LogPosition) -> bytes:
-        """What to tell others of this log: its marks, and the checksums at ``positions``; empty if there are none."""
+        """Encode the checkpoints together with the checksums at those ``positions`` that are known."""
         since, marks = self.since, self.marks
         return encode_lineage(Lineage(since, marks + self._at_positions(positions)))
 
     def upto(self, position: LogPosition) -> bytes:
-        """The lineage of the log that ends at ``position``; empty if it is not known."""
+        """Encode the checksums of the log prefix that ends at ``position``, or return ``b""`` if they are
+        unknown.
+        """
         generation = self._generation
         since, marks, here = self.since, self.marks, self._at_positions((position,))
-        # Parts of two counts would be stored with a snapshot, and make its log look like another cluster's.
+        # Discard the result if reset() ran concurrently. A mix of old and new state would be stored in a
+        # snapshot and make the log look like another cluster's.
         if not here or generation % 2 or generation != self._generation:
             return b""
         return encode_lineage(Lineage(since, tuple(m for m in marks if m.entry < position.index) + here))
 
     def after_restore(self, position: LogPosition, committed: int) -> bytes:
-        """The lineage of the log that goes on at ``position``, behind the end, with a state from outside.
+        """Encode the checksums of a log that continues from a user restore at ``position``, past the current
+        end.
 
-        What was not ``committed`` may be replaced on other servers, should they go on without that state.
+        Checkpoints after ``committed`` are omitted, because other servers may overwrite those entries if the
+        restore is never committed.
         """
         value = crc32(_PLACE.pack(position.term, position.index), self._points[-1].value)
         marks = (mark for mark in self.marks if mark.entry <= committed)
         return encode_lineage(Lineage(self.since, (*marks, Mark(position.index, position.term, value))))
 
     def name(self, position: LogPosition) -> bytes:
-        """The lineage with the checksum at ``position`` alone; empty if it is not known."""
+        """Encode only the checksum at ``position``, or return ``b""`` if it is unknown."""
         index = position.index
         value = self.at(index) if index else None
         return b"" if value is None else encode_one(self.since, index, position.term, value)
 
     def history_at(self, index: int) -> int:
-        """The checksum at the last mark up to ``index``: other logs that have such an entry differ in it.  0 = unknown.
+        """Return the checksum at the last checkpoint at or before ``index``, or 0 if there is none.
 
-        All members have the same marks but for rare ones, which a start or a cut log leaves out or adds.
+        The value distinguishes this log from other logs that reach the same index. Members normally have the
+        same checkpoints, although a restart or a truncation occasionally adds or omits one.
         """
         return max((mark for mark in self.marks if mark.entry <= index), default=_NO_MARK).value
 
@@ -122,10 +134,13 @@ class RunningChecksum:
             Mark(position.index, position.term, value) for position, value in values if value is not None
         )
 
-    # -- main thread -----------------------------------------------------------------------
+    # -- Main thread --
 
     def begin(self, position: LogPosition, lineage: bytes) -> None:
-        """Go on after ``position``, with what a snapshot of it says; from there on if that is nothing."""
+        """Continue after ``position`` from a snapshot's encoded checksums.
+
+        If ``lineage`` has no checksum for that position, start a new checksum there.
+        """
         said = decode_lineage(lineage)
         self._generation += 1
         self._replace_count(position, said)
@@ -148,9 +163,10 @@ class RunningChecksum:
         self._points = [_Point(position.index, here[0].value if here else 0, 0)]
 
     def take_over(self, position: LogPosition, lineage: bytes) -> None:
-        """Count as the leader does, who agrees with us at ``position``, unless ours is of the whole log.
+        """Adopt the leader's checksums at ``position``, where both logs match, unless the local ones cover
+        the full log.
 
-        So that servers which began to count at different entries can compare again.
+        This makes the checksums of servers that started at different indexes comparable again.
         """
         if not self.since or position.index != self.end:
             return
@@ -159,10 +175,10 @@ class RunningChecksum:
             self.begin(position, lineage)
 
     def append(self, logs: Sequence[Log], size: int) -> None:
-        """``logs``, of ``size`` bytes, follow what was there."""
+        """Extend the checksum with ``logs``, whose encoded size is ``size`` bytes."""
         end = self._points[-1]
         first, last = logs[0].index, logs[-1].index
-        if first != end.entry + 1:  # a store may have gaps, and a checksum has none
+        if first != end.entry + 1:  # A log store may have gaps, but a checksum cannot span one.
             self.begin(LogPosition(0, first - 1), b"")
             end = self._points[-1]
         value = end.value
@@ -173,7 +189,7 @@ class RunningChecksum:
             self._thin_out()
 
     def cut(self, last: int) -> None:
-        """The entries after ``last`` are about to go.  Call this while they are there."""
+        """Roll the checksum back to index ``last``. Call this before the later entries are deleted."""
         value = self.at(last)
         if value is None:
             self.begin(LogPosition(0, last), b"")
@@ -181,19 +197,24 @@ class RunningChecksum:
         kept = [point for point in self._points if point.entry < last]
         self._points = [*kept, _Point(last, value, kept[-1].size if kept else 0)]
         self.marks = tuple(mark for mark in self.marks if mark.entry <= last)
-        self._term = 0  # what follows is of a leader that may have begun here
+        # Forces a checkpoint at the next entry, which may be the first of a new leader's term.
+        self._term = 0
 
     def forget(self, upto: int) -> None:
-        """The entries up to ``upto`` are about to go.  Call this while they are there."""
+        """Drop the cached values before index ``upto``. Call this before the entries are compacted."""
         value = self.at(upto)
-        if value is None:  # counting began later
+        if value is None:  # The checksum starts after this index.
             return
         kept = [point for point in self._points if point.entry > upto]
         size = max(point.size for point in self._points if point.entry <= upto)
         self._points = [_Point(upto, value, size), *kept]
 
     def _mark(self, value: int, logs: Sequence[Log]) -> tuple[int, Sequence[Log]]:
-        """Note where logs are compared; return the checksum at the last such entry, and the entries behind it."""
+        """Add the checkpoints that fall within ``logs``.
+
+        Returns:
+            The checksum at the last new checkpoint, and the entries after it.
+        """
         done = 0
         for count in self._places_of_marks(logs):
             log = logs[count - 1]
@@ -207,9 +228,9 @@ class RunningChecksum:
         return value, logs[done:]
 
     def _places_of_marks(self, logs: Sequence[Log]) -> list[int]:
-        """How many of ``logs`` each new mark counts in, ascending."""
+        """Return, in ascending order, how many of ``logs`` each new checkpoint covers."""
         before, self._term = self._term, logs[-1].term
-        if before == self._term:  # terms never decrease along a log: there are only powers of two
+        if before == self._term:  # No new term starts in this batch, so only powers of two get checkpoints.
             first = logs[0].index
             powers = [1 << bit for bit in range((first - 1).bit_length(), logs[-1].index.bit_length())]
             return [power - first + 1 for power in powers]

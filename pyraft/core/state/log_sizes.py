@@ -1,7 +1,7 @@
-"""How many bytes the log has, and where they are: so that it can be bounded in bytes, too.
+"""An approximate index of the log's size, used to bound the log in bytes as well as in entries.
 
-The main thread notes every 64 KiB that it appends.  What was there when the server started is read
-once, backwards, in pieces, and no further than somebody wants to know.
+The main thread records a sample for every 64 KiB that it appends. Entries that existed at startup are scanned
+once, backward and in batches, and only as far as needed.
 """
 
 from __future__ import annotations
@@ -19,32 +19,36 @@ _MOST_AT_ONCE = 4096
 
 
 class _Mark(NamedTuple):
-    """The entries up to ``last`` take ``upto`` bytes, counted from the start: negative for what was there."""
+    """The cumulative size ``upto`` of the entries through index ``last``.
+
+    Sizes are relative to the end of the log at startup, so they are negative for older entries.
+    """
 
     upto: int
     last: int
 
 
 class LogSizes:
-    """Of one log.  The main thread changes it, any thread reads.
+    """The size index of one log. The main thread updates it, and any thread may read it.
 
     Attributes:
-        total: bytes appended since the start.
+        total: The number of bytes appended since startup.
     """
 
     def __init__(self, last: int) -> None:
-        """A log that ends with the entry ``last``."""
+        """Create the index for a log whose last entry has index ``last``."""
         self.total = 0
-        self._marks = [_Mark(0, last)]  # only ever longer, until it is replaced whole
-        self._older: Sequence[_Mark] = ()  # of what was there at the start, as far as it was read
+        self._marks = [_Mark(0, last)]  # Only appended to or replaced, so readers need no lock.
+        # Samples of the entries that existed at startup, as far as scanned.
+        self._older: Sequence[_Mark] = ()
         self._next_mark = _MARK_BYTES
 
     def grow(self, logs: Sequence[Log], size: int) -> None:
-        """``logs`` were appended, which take ``size`` bytes."""
+        """Record that ``logs``, with a total of ``size`` bytes, were appended."""
         if self.total + size < self._next_mark:
             self.total += size
         elif size > len(logs) * _LARGE_BYTES:
-            for log in logs:  # a batch of large ones may be most of what is to stay
+            for log in logs:  # Sample large entries individually: one batch may be most of the retained log.
                 self._grow(log.index, len(log.encoded))
         else:
             self._grow(logs[-1].index, size)
@@ -56,7 +60,7 @@ class LogSizes:
             self._next_mark = self.total + _MARK_BYTES
 
     def cut(self, first: int) -> None:
-        """The entries from ``first`` on are gone."""
+        """Record that the entries from index ``first`` on were truncated."""
         if self._marks[-1].last < first:
             return
         kept = [mark for mark in (*self._older, *self._marks) if mark.last < first]
@@ -65,14 +69,14 @@ class LogSizes:
         self._older = ()
 
     def forget(self, last: int) -> None:
-        """The entries up to ``last`` are gone."""
+        """Record that the entries up to index ``last`` were compacted."""
         gone = bisect_right(self._marks, last, key=_last_of) - 1
         if gone > 0:
             self._marks = self._marks[gone:]
             self._older = ()
 
     def behind(self, index: int) -> int:
-        """About how many bytes the entries after ``index`` take: rather too few than too many."""
+        """Return a lower estimate of the size in bytes of the entries after ``index``."""
         marks = self._marks
         if marks[0].last > index:
             marks = [*self._older, marks[0]]
@@ -82,7 +86,7 @@ class LogSizes:
         return self.total - marks[place].upto if place < len(marks) else 0
 
     def begins(self, size: int) -> int:
-        """Index of the first of the newest entries that take ``size`` bytes or a little more; 0 if all take less."""
+        """Return the first index of a log suffix of at least ``size`` bytes, or 0 if the log is smaller."""
         marks, wanted = self._marks, self.total - size
         if marks[0].upto > wanted:
             marks = [*self._older, marks[0]]
@@ -90,9 +94,10 @@ class LogSizes:
         return marks[place - 1].last + 1 if place else 0
 
     def look_back(self, size: int, first: int, read: Callable[[int, int, int], Sequence[Log]]) -> None:
-        """Find out about ``size`` bytes of what was there at the start, or all from ``first`` on.
+        """Sample about ``size`` bytes of the entries that existed at startup, going back no further than
+        ``first``.
 
-        ``read`` is ``NodeLog.read``, and may raise.  For one thread, once.
+        Call this once, from a single thread. ``read`` is ``NodeLog.read``, and its exceptions propagate.
         """
         end = self._marks[0].last
         older: list[_Mark] = []

@@ -1,17 +1,17 @@
-"""The log as this server's threads see it: what is stored, and in front of it what is being stored.
+"""The log as the server's threads see it: the log store plus an in-memory tail.
 
-The main thread writes; any thread reads.  A leader *stages* new entries, pokes its
-replicators, which send them from memory, and only then writes them: replication overlaps
-the disk (dissertation §10.2.1).  Staged entries are not durable, so nobody counts them
-here before ``write_staged`` has returned.
+The main thread writes, and any thread may read. A leader first *stages* new entries, then notifies its
+replicators, which send them from memory, and only then writes them to the store. Replication thus overlaps
+the leader's disk write (dissertation §10.2.1). Staged entries are not durable, so the leader must not count
+its own copy toward a quorum until ``write_staged`` returns.
 
-The newest entries stay in memory after they were written, because followers and the FSM
-want them next.  They are kept as an immutable tuple of chunks that is replaced whole: a
-reader takes the tuple once and is then undisturbed.  A reader looks there first and in the
-store second; an entry leaves memory only after the store has it.
+Recent entries stay in memory after they are written, because followers and the FSM need them next. They are
+kept in an immutable tuple of chunks that is replaced on each update, so a reader needs no lock. Readers check
+memory first and the store second, and an entry is evicted only after it is stored, so a reader cannot miss it
+in both places.
 
-A snapshot stands for everything up to its position.  The position is published before the
-entries that it covers go, so a reader that misses one of those finds out why.
+A snapshot replaces all entries up to its position. The position is published before those entries are
+deleted, so a reader that fails to find an entry can always see that a snapshot covers it.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ _SMALL_CHUNK_BYTES = 64 * 1024
 _READ_BYTES = 1024 * 1024
 
 REMEMBER_EVERY = 65_536
-"""Entries after which the log's checksum is stored apart: a start reads no more of them to find it."""
+"""The number of entries between saves of the log checksum, which bounds the entries reread at startup."""
 
 
 class _Chunk(NamedTuple):
     first: int
     logs: Sequence[Log]
-    size: int  # bytes of the encoded entries
+    size: int  # The total size of the encoded entries in bytes.
 
     @property
     def end(self) -> int:
@@ -47,15 +47,15 @@ class _Chunk(NamedTuple):
 
 
 class NodeLog:
-    """One server's log.
+    """The log of one server.
 
     Attributes:
-        last: where the log ends, staged entries included.
-        first_index: of the oldest entry, 0 if there is none.
-        snapshot: the position that the newest snapshot stands for.
-        sizes: how many bytes it has, and where.
-        checksum: of all of it, from the first entry on.
-        limits: how much of it stays in memory.
+        last: The position of the last entry, including staged entries.
+        first_index: The index of the oldest entry, or 0 if there are no entries.
+        snapshot: The position of the latest snapshot.
+        sizes: The approximate size index.
+        checksum: The running checksum.
+        limits: The limits on the in-memory tail.
     """
 
     limits = Limits()
@@ -67,28 +67,29 @@ class NodeLog:
         lineage: bytes = b"",
         remembered: Callable[[], bytes] = bytes,
     ) -> None:
-        """Read the ends of ``store``; drop what contradicts ``snapshot``.
+        """Open the log, and discard its entries if they end before ``snapshot`` or conflict with it.
 
         Args:
-            lineage: what the snapshot's description says of the log that it stands for.
-            remembered: gives the latest lineage that was stored apart, for a log that takes long to read.
+            lineage: The encoded log checksums from the snapshot's metadata.
+            load_checksums: Returns the most recently saved checksums. Called only if the log is too long to
+                reread.
 
         Raises:
-            StorageError: it cannot be read, or the first and last index contradict each other,
-                or entries between the snapshot and the log are missing.
+            StorageError: If the store cannot be read, its first and last indexes are inconsistent, or there
+                is a gap between the snapshot and the log.
         """
         self._store = store
         self.snapshot = snapshot
         self._recent: tuple[_Chunk, ...] = ()
-        self._recent_count = 0  # entries and bytes in there; main thread only
+        self._recent_count = 0  # The number and size of the entries in _recent. Main thread only.
         self._recent_size = 0
         self._unwritten: Sequence[Log] = ()
         self.checksum = RunningChecksum(self.read)
         self.first_index, last_index = self._ends()
         if last_index and not 0 < self.first_index <= last_index:
             raise CorruptStoreError(
-                f"the log store says its first entry is {self.first_index} and its last {last_index}: "
-                f"it is damaged. {REJOIN}"
+                f"the log store is corrupt: it reports first index {self.first_index} and last index "
+                f"{last_index}. {REJOIN}"
             )
         self.last = snapshot
         self.sizes = LogSizes(last_index or snapshot.index)
@@ -104,46 +105,51 @@ class NodeLog:
         except NodeFailedError:
             raise
         except Exception as error:
-            raise StorageError(f"the log store cannot say where it begins and ends: {error}") from error
+            raise StorageError(
+                f"failed to read the first and last index from the log store: {error}"
+            ) from error
 
     def _refuse_another_logs(self, lineage: bytes) -> None:
-        """Raise CorruptStoreError if the snapshot shows to be of another log, before ours is dropped for it."""
+        """Raise ``CorruptStoreError`` if the snapshot belongs to a different log.
+
+        This must run before the log is discarded in favor of the snapshot.
+        """
         said = decode_lineage(lineage)
         mark = None if said is None else self._difference(said)
         if mark is not None:
             raise CorruptStoreError(
-                f"the snapshot of entry {self.snapshot.index} and the log that should go on from it are not of one "
-                f"cluster: what they hold up to entry {mark.entry} differs, as if the folder of the snapshots had been "
-                f"taken from another server, or another disk mounted there. Nothing was changed: bring the right "
-                f"folder back. {REJOIN}"
+                f"the snapshot at index {self.snapshot.index} and the log belong to different clusters: "
+                f"their checksums up to entry {mark.entry} differ. The snapshot directory may have been "
+                "copied from another server, or the wrong disk may be mounted. Nothing was changed; "
+                f"restore the correct snapshot directory. {REJOIN}"
             )
 
     def _difference(self, said: Lineage) -> Mark | None:
-        """The first entry up to which our log and ``said`` differ, as far as ours still reaches back."""
+        """Return the first of the snapshot's checkpoints that the retained entries contradict, or None."""
         oldest = max(self.first_index - 1, self.snapshot.index - REMEMBER_EVERY)
         marks = sorted({Mark(said.since, 0, 0), *said.marks})
         try:
             for before, mark in pairwise(one for one in marks if oldest <= one.entry <= self.last.index):
                 if before.entry >= self.first_index and self.stored(before.entry).term != before.term:
-                    continue  # ours was replaced there by what a leader had
+                    continue  # The terms differ, so a leader overwrote this part of the log.
                 value, term, first = before.value, before.term, before.entry + 1
                 while first <= mark.entry:
                     logs = self.read(first, mark.entry, _READ_BYTES)
                     value, term, first = add_to_checksum(value, logs), logs[-1].term, first + len(logs)
                 if term == mark.term and value != mark.value:
                     return mark
-        except RaftError:  # whoever needs that entry will say what is wrong with it
+        except RaftError:  # Code that needs the unreadable entry reports the error.
             pass
         return None
 
     def _fit_to_snapshot(self) -> None:
-        """A crash may have come between a snapshot from a leader and the end of the old log."""
+        """Finish a snapshot installation that crashed before the old log was discarded."""
         snapshot = self.snapshot
         if self.first_index > snapshot.index + 1:
             raise CorruptStoreError(
-                f"the log begins at entry {self.first_index}, and the newest readable snapshot ends at "
-                f"{snapshot.index}: the state between is lost. Remove this server from the cluster, clear its "
-                f"directory and add it anew"
+                f"the log starts at entry {self.first_index}, but the latest readable snapshot ends at "
+                f"entry {snapshot.index}, so the entries in between are lost. Remove this server from the "
+                "cluster, clear its data directory, and add it again"
             )
         is_short = self.last.index < snapshot.index
         if is_short or (
@@ -152,7 +158,7 @@ class NodeLog:
             self.reset(snapshot)
 
     def _sum_up(self, lineage: bytes, remembered: Callable[[], bytes]) -> None:
-        """Find the log's checksum, from the snapshot's on if that is known."""
+        """Compute the log's checksum, starting from the snapshot's checksum if it has one."""
         checksum = self.checksum
         checksum.begin(self.snapshot, lineage)
         if self.first_index == 1 and checksum.since:
@@ -160,12 +166,12 @@ class NodeLog:
         try:
             if self.last.index - checksum.end > REMEMBER_EVERY:
                 self._go_on_from(remembered())
-            # In pieces, for the checksum at the end of each is kept.
+            # Read in batches, because the checksum is cached at the end of each one.
             while (first := checksum.end + 1) <= self.last.index:
                 last = min(checksum.end + APART_ENTRIES, self.last.index)
                 logs = self.read(first, last, _READ_BYTES)
                 checksum.append(logs, sum([len(log.encoded) for log in logs]))
-        except RaftError:  # whoever needs that entry will say what is wrong with it
+        except RaftError:  # Code that needs the unreadable entry reports the error.
             checksum.begin(self.last, b"")
 
     def _go_on_from(self, remembered: bytes) -> None:
@@ -173,20 +179,24 @@ class NodeLog:
         if said is None or not said.marks:
             return
         mark = said.marks[-1]
-        if mark.entry > self.checksum.end and self.term_at(mark.entry) == mark.term:  # else it was replaced
+        # If the term differs, the entry was overwritten after the checksum was saved.
+        if mark.entry > self.checksum.end and self.term_at(mark.entry) == mark.term:
             self.checksum.begin(LogPosition(mark.term, mark.entry), remembered)
 
-    # -- any thread ----------------------------------------------------------------------
+    # -- Any thread --
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at ``index``; 0 before the first entry of all; None if it is not there."""
+        """Return the term of the entry at ``index``, or None if it is not available.
+
+        Index 0 has term 0 as long as the log has not been compacted.
+        """
         last, snapshot = self.last, self.snapshot
         if index == last.index:
             return last.term
         if index == snapshot.index:
             return snapshot.term
         if index == 0:
-            # Who asks wants to go on from there, and what follows may be gone.
+            # The caller wants to replicate from index 1, which is impossible once that entry is compacted.
             return 0 if self.first_index == 1 else None
         if index > last.index:
             return None
@@ -199,11 +209,11 @@ class NodeLog:
             return None
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Log]:
-        """Entries from ``first`` on, at most to ``last``: at least one, and bounded by ``max_bytes``.
+        """Return entries from ``first`` up to at most ``last``, limited to ``max_bytes`` but at least one.
 
         Raises:
-            LogNotFoundError: the log does not reach back to ``first``, or not up to it.
-            StorageError: the store cannot be read.
+            LogNotFoundError: If the entry at ``first`` was compacted or does not exist yet.
+            StorageError: If the store cannot be read.
         """
         recent = self._recent
         if recent and first >= recent[0].first:
@@ -215,89 +225,93 @@ class NodeLog:
         except (LogNotFoundError, NodeFailedError):
             raise
         except Exception as error:
-            raise StorageError(f"the log store could not read entry {first}: {error}") from error
+            raise StorageError(f"failed to read entry {first} from the log store: {error}") from error
 
     def stored_commit_index(self) -> int:
-        """What was known to be committed when entries were last stored.
+        """Return the commit index that was saved with the last write.
 
         Raises:
-            StorageError: the store cannot be read.
+            StorageError: If the store cannot be read.
         """
         try:
             return self._store.get_commit_index()
         except NodeFailedError:
             raise
         except Exception as error:
-            raise StorageError(f"the log store could not read the commit index: {error}") from error
+            raise StorageError(f"failed to read the commit index from the log store: {error}") from error
 
     def check_holds_commit(self, server_id: str) -> None:
-        """Refuse a log that ends before what was known to be committed.
+        """Verify that the log reaches the saved commit index.
 
         Raises:
-            CorruptStoreError: a part of the log, or a snapshot that nobody even lists, is lost.
+            CorruptStoreError: If it does not, which means that log entries or an entire snapshot were lost.
         """
         committed = self.stored_commit_index()
         if committed > self.last.index:
             raise CorruptStoreError(
-                f"the log of {server_id} ends at entry {self.last.index}, and entry {committed} was known to be "
-                f"committed: a snapshot or a part of the log is lost. Remove this server from the cluster, clear its "
-                f"directory and add it anew"
+                f"the log of {server_id} ends at entry {self.last.index}, but entry {committed} was "
+                "committed, so a snapshot or part of the log is lost. Remove this server from the cluster, "
+                "clear its data directory, and add it again"
             )
 
     def mark_at(self, index: int) -> Mark | None:
-        """Term and checksum at ``index``; None if they are not known here."""
+        """Return the term and checksum at ``index``, or None if either is unknown."""
         known = next((mark for mark in self.checksum.marks if mark.entry == index), None)
-        if known is not None or index & (index - 1) == 0:  # these outlive their entries
+        # Checkpoints at powers of two survive compaction, so there is no need to read the log.
+        if known is not None or index & (index - 1) == 0:
             return known
         term, value = self.term_at(index), self.checksum.at(index)
         return None if term is None or value is None else Mark(index, term, value)
 
     def is_in_memory(self, index: int) -> bool:
-        """Whether the entries from ``index`` to the end are in memory."""
+        """Return whether all entries from ``index`` on are in memory."""
         recent = self._recent
         return bool(recent) and recent[0].first <= index
 
     def recent(self, first: int, last: int) -> list[Log] | None:
-        """Entries ``first`` to ``last`` if all of them are in memory, else None.  Never blocks."""
+        """Return entries ``first`` through ``last`` if all of them are in memory, or None. Never blocks."""
         recent = self._recent
         if not recent or first < recent[0].first or last >= recent[-1].end:
             return None
         return _read_chunks(recent, first, last, None)
 
     def oldest_known(self) -> int:
-        """The oldest index whose term is known: where a search for agreement ends."""
+        """Return the oldest index whose term is known, the lower bound when searching for a matching entry."""
         first = self.first_index
         return min(first, self.snapshot.index) if first else self.snapshot.index
 
-    # -- main thread -----------------------------------------------------------------------
+    # -- Main thread --
 
     def drop_prefix(self, upto: int, at_most: int) -> bool:
-        """Drop the oldest entries up to ``upto``, which a durable snapshot covers; at most ``at_most``.
+        """Delete at most ``max_entries`` of the oldest entries, up to index ``upto`` and never past the
+        snapshot.
 
-        Returns whether more is left to drop.
+        Returns:
+            Whether more entries remain to be deleted.
 
         Raises:
-            StorageError: as ``write_staged``.
+            StorageError: If the store fails. The server must stop.
         """
         upto = min(upto, self.snapshot.index)
         first = self.first_index
         if not first or first > upto:
             return False
         last = min(upto, first + at_most - 1)
-        # First: nobody should begin to read them.
+        # Publish the new first index before deleting, so that no thread starts to read these entries.
         self.first_index = last + 1 if last < self.last.index else 0
-        self.checksum.forget(last)  # may read many, so that takes a while
-        self._store_call("drop old entries", self._store.delete_range, first, last)
+        self.checksum.forget(last)  # Can be slow, because it may read many entries.
+        self._store_call("delete old entries", self._store.delete_range, first, last)
         self.sizes.forget(last)
         return last < upto
 
     def reset(self, snapshot: LogPosition, lineage: bytes = b"") -> None:
-        """Drop every entry: the log goes on after ``snapshot``, which is durable.
+        """Delete all entries and continue the log after ``snapshot``, which must be durable.
 
-        ``lineage`` as for the constructor.
+        Args:
+            lineage: The encoded log checksums from the snapshot's metadata.
 
         Raises:
-            StorageError: as ``write_staged``.
+            StorageError: If the store fails. The server must stop.
         """
         self.snapshot = snapshot
         first, last = self.first_index, self.last.index
@@ -307,21 +321,22 @@ class NodeLog:
         self.sizes.cut(0)
         self.checksum.begin(snapshot, lineage)
         if first:
-            self._store_call("drop the old log", self._store.delete_range, first, last)
+            self._store_call("delete all entries", self._store.delete_range, first, last)
 
     def stage(self, logs: Sequence[Log]) -> int:
-        """Let readers see ``logs``, which follow the last entry; they are not durable yet.
+        """Make ``logs``, which follow the last entry, visible to readers before they are durable.
 
-        Returns their bytes.
+        Returns:
+            Their encoded size in bytes.
         """
         self._unwritten = logs
         return self._publish(self._recent, logs)
 
     def write_staged(self, commit_index: int = 0) -> None:
-        """Make what was staged durable, and ``commit_index`` with it, for the next start.
+        """Make the staged entries durable, and save ``commit_index`` with them for the next startup.
 
         Raises:
-            StorageError: it may or may not be stored; this server must stop.
+            StorageError: If the write fails. The entries may or may not be stored, so the server must stop.
         """
         logs, self._unwritten = self._unwritten, ()
         self._store.stage_commit_index(commit_index)
@@ -331,12 +346,12 @@ class NodeLog:
         self._evict()
 
     def replace_suffix(self, logs: Sequence[Log], commit_index: int = 0) -> None:
-        """Make ``logs`` durable and drop whatever stood at or after the first of them.
+        """Durably write ``logs``, replacing any entries at or after their first index.
 
-        ``commit_index`` as for ``write_staged``.
+        ``commit_index`` is saved with them for the next startup.
 
         Raises:
-            StorageError: as ``write_staged``.
+            StorageError: If the write fails. The entries may or may not be stored, so the server must stop.
         """
         first = logs[0].index
         if first <= self.last.index:
@@ -354,7 +369,7 @@ class NodeLog:
 
     def _publish(self, before: tuple[_Chunk, ...], logs: Sequence[Log]) -> int:
         if before and before[-1].end != logs[0].index:
-            before = ()  # the entries between are only in the store
+            before = ()  # The in-memory tail must be contiguous, so start a new one.
         if before is not self._recent:
             self._recent_count = sum(len(chunk.logs) for chunk in before)
             self._recent_size = sum(chunk.size for chunk in before)
@@ -368,7 +383,7 @@ class NodeLog:
         return size
 
     def _evict(self) -> None:
-        """Forget the oldest written entries once there are too many.  The newest chunk stays."""
+        """Evict the oldest chunks from memory while a limit is exceeded, always keeping the newest chunk."""
         recent, limits = self._recent, self.limits
         drop = 0
         while drop < len(recent) - 1 and (
@@ -381,18 +396,18 @@ class NodeLog:
             self._recent = recent[drop:]
 
     def stored(self, index: int) -> Log:
-        """The entry at ``index`` as the store has it.
+        """Read the entry at ``index`` from the store, bypassing the in-memory tail.
 
         Raises:
-            LogNotFoundError: there is none.
-            StorageError: the store cannot read it.
+            LogNotFoundError: If there is no such entry.
+            StorageError: If the store cannot be read.
         """
         try:
             return self._store.get_log(index)
         except (LogNotFoundError, NodeFailedError):
             raise
         except Exception as error:
-            raise StorageError(f"the log store could not read entry {index}: {error}") from error
+            raise StorageError(f"failed to read entry {index} from the log store: {error}") from error
 
     def _store_call(self, what: str, call: Callable[..., None], *arguments: Any) -> None:
         try:
@@ -401,14 +416,14 @@ class NodeLog:
             raise
         except Exception as error:
             raise StorageError(
-                f"the log store could not {what}, so it is unknown whether they are stored: {error}"
+                f"the log store failed to {what}, so its contents are unknown: {error}"
             ) from error
 
 
 def _with_chunk(chunks: tuple[_Chunk, ...], chunk: _Chunk, entries: int) -> tuple[_Chunk, ...]:
-    """``chunks`` and one more, which is merged into the last while that has less than ``entries``.
+    """Return ``chunks`` with ``chunk`` appended, merging it into the last chunk if that one is small.
 
-    The tuple is copied at every append, so it must stay short even if entries come one by one.
+    The tuple is copied on every append, so it must stay short even if entries arrive one at a time.
     """
     if chunks:
         last = chunks[-1]
@@ -454,7 +469,7 @@ def _fitting(logs: Sequence[Log], room: int, at_least_one: bool) -> Sequence[Log
 
 
 def _cut(chunks: tuple[_Chunk, ...], first_dropped: int) -> tuple[_Chunk, ...]:
-    """``chunks`` without the entries from ``first_dropped`` on."""
+    """Return ``chunks`` without the entries from index ``first_dropped`` on."""
     kept = []
     for chunk in chunks:
         if chunk.end <= first_dropped:

@@ -1,7 +1,7 @@
-"""The queue of commands between the threads that call apply() and the leader loop.
+"""The queue that carries commands from callers of ``apply()`` to the leader loop.
 
-Bounded by count and by bytes.  It is apart from the main thread's inbox, which gets only
-a poke, so that commands never stand in front of RPCs or timers.
+The queue is bounded by count and by size. It is separate from the main thread's inbox, which receives only a
+notification, so that a backlog of commands never delays RPCs or timers.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from ...futures import IndexFuture
 from ...log import LogType
 from ...runtime.threads import NotifyChannel, Runtime, Signal
 
-_OVERHEAD_BYTES = 64  # of the objects around a command
-_EACH_MEASURED = 63  # of 64 commands that wait one knows since when; a power of two less one
+_OVERHEAD_BYTES = 64  # The approximate memory overhead of the objects that wrap a command.
+_EACH_MEASURED = 63  # Queue time is sampled for one in 64 commands. Must be a power of two minus one.
 
 
 Proposal = tuple[LogType, bytes, bytes, IndexFuture[Any]]
-"""What wants to become a log entry (type, data, extensions), and the future of whoever asked.
+"""The type, data and extensions of a proposed log entry, and the caller's future.
 
-A plain tuple, because one is made for every command: a sixth of the cost of an object.
+This is a plain tuple because one is created for every command, and a tuple costs a sixth of a class instance.
 """
 
 
 def futures_of(proposals: list[Proposal]) -> list[IndexFuture[Any]]:
-    """Of those who wait for ``proposals``."""
+    """Return the futures of ``proposals``."""
     return [proposal[3] for proposal in proposals]
 
 
@@ -36,7 +36,7 @@ def _size_of(proposal: Proposal) -> int:
 
 
 class ProposalQueue:
-    """Many threads put, the main thread takes all that waits in one go."""
+    """A bounded queue with many producers and one consumer, the main thread, which drains it in batches."""
 
     def __init__(self, runtime: Runtime, channel: NotifyChannel, max_count: int, max_bytes: int) -> None:
         self.channel = channel
@@ -46,18 +46,20 @@ class ProposalQueue:
         self._lock = runtime.lock()
         self._items: list[Proposal] = []
         self._bytes = 0
-        self._taken = 0  # in all
-        self._instants: deque[tuple[int, float]] = deque()  # which of all, and when it was put
-        self._oldest_put_at: float | None = None  # of what was taken last
+        self._taken = 0  # The total number of proposals dequeued so far.
+        # The sequence number and enqueue time of each sampled proposal.
+        self._instants: deque[tuple[int, float]] = deque()
+        self._oldest_put_at: float | None = None  # The oldest sample in the last batch.
         self._waiting: list[Signal] = []
-        self._is_told_full = False  # the leader loop, since it took something
+        # Whether the leader loop was told, since the last batch, that the queue is full.
+        self._is_told_full = False
         self._closed: Callable[[], RaftError] | None = None
 
     def __len__(self) -> int:
         return len(self._items)
 
     def has(self, count: int, size: int) -> bool:
-        """Whether so many commands wait, or so many bytes."""
+        """Return whether at least ``count`` commands or ``size`` bytes are queued."""
         return len(self._items) >= count or self._bytes >= size
 
     @property
@@ -65,23 +67,26 @@ class ProposalQueue:
         return self._bytes
 
     def put(self, proposal: Proposal, timeout: float | None = None) -> None:
-        """Leave ``proposal`` for the leader loop; wait for room at most ``timeout`` seconds.
+        """Enqueue ``proposal``, waiting up to ``timeout`` seconds for capacity, or indefinitely if it is
+        None.
 
-        On a pyraft thread, or where an asyncio loop runs, it never waits.  None = no limit.
+        The call never waits on a pyraft thread or on a thread that runs an asyncio event loop.
 
         Raises:
-            EnqueueTimeoutError: no room in time; the command is in nobody's log.
-            RaftError: the queue was closed, with the reason it was closed for.
+            EnqueueTimeoutError: If the queue stayed full. The command was not appended to any log.
+            RaftError: If the queue is closed. The error is the one given to ``close``.
         """
         if not self._offer(proposal):
             self._put_when_there_is_room(proposal, timeout)
-        if not self.channel.is_marked:  # poke() looks, too: but most commands find it marked
+        # poke() checks this too, but checking here saves a call for most commands.
+        if not self.channel.is_marked:
             self.channel.poke()
 
     def take(self, max_count: int, max_bytes: int) -> list[Proposal]:
-        """What waits, oldest first: at most ``max_count``, and no more once past ``max_bytes``.
+        """Dequeue the oldest proposals, up to ``max_count`` and ``max_bytes`` but at least one if any are
+        queued.
 
-        Main thread only.  Wakes whoever waits for room.
+        Wakes the callers that are waiting for capacity. Main thread only.
         """
         with self._lock:
             items = self._items
@@ -99,12 +104,12 @@ class ProposalQueue:
         return items
 
     def longest_wait(self) -> float | None:
-        """Seconds that about the oldest of what was just taken has waited; None: not measured.  Main thread only."""
+        """Return the queue time in seconds of the oldest sample in the last batch, or None. Main thread only."""
         put_at = self._oldest_put_at
         return None if put_at is None else self._runtime.measured() - put_at
 
     def close(self, make_error: Callable[[], RaftError]) -> list[Proposal]:
-        """Refuse everything from now on with an error from ``make_error``; return what still waited."""
+        """Close the queue and return its contents. Later calls to ``put`` raise an error from ``make_error``."""
         with self._lock:
             self._closed = make_error
             items, self._items, self._bytes = self._items, [], 0
@@ -114,17 +119,20 @@ class ProposalQueue:
         return items
 
     def _offer(self, proposal: Proposal, room: Signal | None = None) -> bool:
-        """Put if there is room; otherwise let ``room`` know when there may be."""
-        # Every command comes through here, so what can be done without a call is.
+        """Enqueue ``proposal`` if it fits. Otherwise return False and set ``not_full`` after the next
+        dequeue.
+        """
+        # This is the hot path, so _size_of() is inlined.
         size = len(proposal[1]) + len(proposal[2]) + _OVERHEAD_BYTES
         with self._lock:
-            # Call no Python function in here: a signal's handler could run there, and wait for the server.
+            # Do not call Python functions while holding the lock. A signal handler could run during the call
+            # and deadlock by waiting for the server.
             closed = self._closed
             items = self._items
             count, size = len(items), size + self._bytes
             if closed is not None:
                 pass
-            # An empty queue takes anything, or a command near the limit could never get in.
+            # An empty queue accepts any command. Otherwise a command near the size limit might never fit.
             elif count and (count >= self._max_count or size > self._max_bytes):
                 if room is not None:
                     self._waiting.append(room)
@@ -144,8 +152,8 @@ class ProposalQueue:
         if reason is not None:
             self._ask_for_room()
             raise EnqueueTimeoutError(
-                f"{len(self._items)} commands are waiting already, and apply() must not wait for room here "
-                f"because {reason}: try again later, or from another thread"
+                f"the proposal queue is full ({len(self._items)} commands), and apply() cannot block here "
+                f"because {reason}. Retry later or from another thread"
             )
         deadline = None if timeout is None else self._runtime.now() + timeout
         while True:
@@ -159,13 +167,15 @@ class ProposalQueue:
                     if room in self._waiting:
                         self._waiting.remove(room)
                 raise EnqueueTimeoutError(
-                    f"{len(self._items)} commands ({self._bytes} bytes) kept waiting for {timeout:g} s: the "
-                    f"cluster is slower than its clients. Try again later, or allow more time or more "
-                    f"max_proposals and max_proposal_bytes"
+                    f"the proposal queue stayed full for {timeout:g} s ({len(self._items)} commands, "
+                    f"{self._bytes} bytes): commands arrive faster than the cluster commits them. Retry "
+                    "later, or increase the timeout, max_proposals or max_proposal_bytes"
                 )
 
     def _ask_for_room(self) -> None:
-        """The leader loop may be waiting for more; but to be told once is enough."""
+        """Wake the leader loop, which may be delaying a batch to collect more. One urgent wakeup per batch is
+        enough.
+        """
         if self._is_told_full:
             self.channel.poke()
             return
@@ -185,9 +195,10 @@ class ProposalQueue:
         return taken
 
     def _find_oldest(self, first: int) -> None:
-        """Since when the oldest that is known of those from number ``first`` on has waited."""
+        """Record the enqueue time of the oldest sample in the batch that starts at sequence number ``first``."""
         self._oldest_put_at = None
         while self._instants and self._instants[0][0] < self._taken:
             number, put_at = self._instants.popleft()
-            if self._oldest_put_at is None and number >= first:  # or it was taken before it was noted
+            # A lower number was dequeued before its sample was recorded.
+            if self._oldest_put_at is None and number >= first:
                 self._oldest_put_at = put_at
