@@ -1,8 +1,8 @@
-"""One server, put together: its state, its inboxes, its threads, and the main loop.
+"""The assembly of one server: its state, inboxes, threads and main loop.
 
-The order of the end matters as much as that of the beginning: first nothing new gets in,
-then the transport is closed (which wakes every thread that is blocked in a call), then the
-threads go, and every future is resolved before the last of them has ended.
+Shutdown follows a fixed order. The server first rejects new work, then closes the transport, which wakes
+every thread that is blocked in an RPC, and then joins its threads. Every future is completed before the last
+thread exits.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ _VOTE_REQUESTS = (RequestVoteRequest, RequestPreVoteRequest)
 
 
 class Node:
-    """The threads of one server and what they share."""
+    """A running Raft server: its threads and the state that they share."""
 
     def __init__(
         self,
@@ -90,19 +90,21 @@ class Node:
         arrival: Configuration | None,
         on_stopped: Callable[[], None],
     ) -> None:
-        """Read the stores; start nothing.
+        """Load the state from the stores without starting any threads.
 
         Args:
-            arrival: the servers to ask before an empty disk may be used (see roles/arrival.py).
-            on_stopped: called on the main thread when all else has ended; closes what was opened.
+            discovery: The servers to query before an empty disk may be used (see roles/discovery.py), or None
+                to skip discovery.
+            on_stopped: Called on the main thread as the last step of shutdown, to close the stores.
 
         Raises:
-            ConfigError: another server uses the transport, or one of the stores.
-            StorageError: the stores cannot be read, or hold what cannot be.
+            ConfigError: If another server is using the transport or one of the stores.
+            StorageError: If a store cannot be read or its contents are inconsistent.
         """
         self.snapshot_store = snapshot_store
-        self.first_members: Configuration | None = None  # that it was started with, whether they count or not
-        self.is_joining = False  # set before start(); see must_screen_candidates()
+        # The initial configuration given at startup, even if the stored configuration overrides it.
+        self.first_members: Configuration | None = None
+        self.is_joining = False  # Set before start(); see must_screen_candidates().
         self._runtime = runtime
         self._on_stopped = on_stopped
         self._arrival = arrival
@@ -163,23 +165,25 @@ class Node:
         self.stopped_future: ShutdownFuture = ShutdownFuture(runtime, lambda: self._main)
 
     def _mark_parts(self, user: str | None) -> None:
-        """Say whose stores and transport they are, so that nobody of this process uses them meanwhile."""
+        """Mark the stores and the transport as used by ``user``, so that no other server in this process uses
+        them.
+        """
         for part in self._parts:
-            with suppress(AttributeError):  # a class of the user's may have no room for it
+            with suppress(AttributeError):  # A custom class may not allow new attributes.
                 part.in_use_by = user
 
     def _restore_committed(self) -> None:
-        """Apply what was known to be committed when entries were last stored."""
+        """Apply the entries up to the commit index that was saved with the log."""
         context = self.context
         committed = context.state.log.stored_commit_index()
         if committed > context.state.commit_index:
             context.state.advance_commit(committed)
             context.fsm.committed_up_to(committed)
 
-    # -- any thread ------------------------------------------------------------------------
+    # -- Any thread --
 
     def start(self, raft: Any) -> None:
-        """Start the threads and begin to serve ``raft``.  If that fails, the server is down, and nothing is left."""
+        """Start the threads and serve requests for ``raft``. On failure, shut down and release all resources."""
         context = self.context
         known = context.state.configuration
         context.problems.first_members = self.first_members or Configuration()
@@ -201,12 +205,13 @@ class Node:
             self.stop(None)
             assert self._main is not None
             self._main.join(None)
-            # One that had failed before it could serve has closed its transport: as if a moment later.
+            # If the server failed first, it closed the transport, which made serve() raise. Treat that like a
+            # failure just after startup.
             if self.failure is None:
                 raise
 
     def receive(self, rpc: IncomingRpc) -> None:
-        """Take a request of another server.  On the transport's threads; never blocks."""
+        """Accept a request from another server. Runs on a transport thread and never blocks."""
         if isinstance(rpc.request, _VOTE_REQUESTS) and must_screen_candidates(
             self.is_joining, self.context.state.log.last
         ):
@@ -231,33 +236,35 @@ class Node:
             self.questions.receive(rpc, request)
             return
         if not context.has_room_for_rpc(rpc.size_bytes, self._runtime.limits.waiting_rpc_bytes):
-            rpc.respond(TransportError(f"{context.id} is busy: too many bytes of requests wait there"))
+            rpc.respond(
+                TransportError(f"{context.id} is busy: its backlog of requests has reached the size limit")
+            )
             return
         self._inbox.put(rpc)
 
     def receive_snapshot(
         self, request: InstallSnapshotRequest, source: SnapshotSource
     ) -> InstallSnapshotResponse | RaftError:
-        """Take in a snapshot of the leader's.  On a thread of the transport; blocks until it is durable."""
+        """Receive a snapshot from the leader. Runs on a transport thread and blocks until it is durable."""
         request = with_sender(request, self.context.state.configuration)
         return receive_snapshot(self.context, self.snapshot_store, request, source)
 
     def ask(self, request: LeaderRequest | BootstrapRequested | CampaignRequested) -> None:
-        """Leave ``request`` for the main thread, which finishes its future sooner or later."""
+        """Queue ``request`` for the main thread. Its future is always completed eventually."""
         self._inbox.put(request)
 
     def reload(self, config: Config) -> None:
-        """Let ``config`` be the settings from now on."""
+        """Queue ``config`` to replace the current settings."""
         self._inbox.put(ConfigReloaded(config))
 
     def stop(self, grace: float | None) -> None:
-        """Ask the server to end.  ``grace``: seconds to wait for user code that does not return."""
-        if grace is not None:  # a later shutdown() without one, as `with` does, must not undo it
+        """Request shutdown, waiting up to ``grace`` seconds for user code to return."""
+        if grace is not None:  # A later shutdown() without a grace period, as in __exit__, must not reset it.
             self._grace = grace
         self._inbox.put(StopRequested())
 
     def stop_unstarted(self) -> None:
-        """End a server that has no threads yet."""
+        """Shut down a server whose threads were never started."""
         self._close_down()
 
     def wait_stopped(self, timeout: float | None) -> bool:
@@ -265,31 +272,32 @@ class Node:
 
     @property
     def id(self) -> str:
-        """Its name."""
+        """The server's ID."""
         return self.context.id
 
     @property
     def failure(self) -> NodeFailedError | None:
-        """Why it stopped by itself, or None."""
+        """The fatal error that stopped the server, or None."""
         return self.context.failure
 
     @property
     def is_down(self) -> bool:
         return self._stopped or self.context.state.role is RaftState.SHUTDOWN
 
-    # -- the main thread ---------------------------------------------------------------------
+    # -- Main thread --
 
     def _run(self) -> None:
-        """The main thread's life."""
+        """Run the roles until the server stops or fails, and then shut down."""
         try:
             self._serve_roles()
         except NodeFailedError as error:
-            self.context.log.error("this server stops: %s", error)
+            self.context.log.error("stopping after a fatal error: %s", error)
             self._failed(error)
         except BaseException as error:
-            self.context.log.exception("the main thread died")
+            self.context.log.exception("the main thread crashed")
             failure = NodeFailedError(
-                f"the main thread of {self.context.id} died of {error!r}: this is a bug; its traceback is in the log"
+                f"the main thread of {self.context.id} crashed with {error!r}. This is a bug; see the log "
+                "for the traceback"
             )
             failure.__cause__ = error
             self._failed(failure)
@@ -298,13 +306,13 @@ class Node:
 
     def _failed(self, failure: NodeFailedError) -> None:
         self.context.failure = failure
-        self.context.problems.note("failure", f"it stopped by itself: {failure}")
+        self.context.problems.note("failure", f"this server stopped after a fatal error: {failure}")
 
     def _serve_roles(self) -> None:
-        """From role to role until one says stop.  Each is a new object; the old one is dropped."""
+        """Run one role after another until one requests a stop. Each transition creates a new role object."""
         context = self.context
         grow_up(context)
-        context.compact()  # the last run may have ended between a snapshot and that
+        context.compact()  # The previous run may have stopped between a snapshot and its compaction.
         transition = Next(RoleName.FOLLOWER)
         if self._arrival is not None:
             transition = Arrival(context, self._arrival).run()
@@ -324,32 +332,35 @@ class Node:
                 return Follower(self.context, transition.carry)
 
     def _fsm_got_on(self, proposals: ProposalQueue) -> None:
-        """The FSM applied something, so a leader that had no room may have some now."""
+        """Wake the leader loop and the snapshotter after the FSM applies entries, which frees capacity for
+        proposals.
+        """
         if len(proposals):
             proposals.channel.poke()
         self.snapshotter.has_applied()
 
-    # -- the end -------------------------------------------------------------------------------
+    # -- Shutdown --
 
     def _close_down(self) -> None:
-        """Bring everything to an end, in order.  The main thread's last act; without one, whoever ends the server."""
+        """Shut down in order. Runs on the main thread or, if that never started, on the caller's thread."""
         problem: RaftError | None = None
         try:
             self._refuse_everybody()
             stuck = self._threads.join(self._grace)
             if stuck is not None:
                 problem = ShutdownTimeoutError(stuck)
-        except BaseException as error:  # whatever it is: the stores must be released, and who waits be told
-            self.context.log.exception("the end was cut short")
+        # After any error, the stores must still be released and waiters woken.
+        except BaseException as error:
+            self.context.log.exception("shutdown was interrupted")
             problem = NodeFailedError(
-                f"{self.context.id} is down, but {error!r} cut its end short, so that threads of it may be left: this "
-                f"is a bug; its traceback is in the log"
+                f"{self.context.id} has stopped, but {error!r} interrupted its shutdown, so some threads "
+                "may still be running. This is a bug; see the log for the traceback"
             )
             problem.__cause__ = error
         self._finish(problem)
 
     def _refuse_everybody(self) -> None:
-        """Let nothing new in, fail what waits, and tell the threads to end."""
+        """Reject new work, fail pending requests, and signal the threads to exit."""
         context = self.context
         context.enter(RaftState.SHUTDOWN)
         self._runtime.release_callers()
@@ -358,7 +369,7 @@ class Node:
         waiting = context.proposals.close(refused)
         context.notifier.fail(futures_of(waiting), refused)
         if context.failure is not None and isinstance(context.in_hand, _WITH_FUTURE):
-            # It may be what the main thread died of, and how far that got nobody knows.
+            # The main thread may have failed partway through this request, so its outcome is unknown.
             context.notifier.fail([context.in_hand.future], lambda: refused(outcome_unknown=True))
         self._inbox.close(lambda event: _dispose(event, context.notifier, refused))
         self.reader.stop()
@@ -369,7 +380,7 @@ class Node:
         try:
             context.transport.close()
         except Exception:
-            context.log.exception("the transport did not close cleanly")
+            context.log.exception("failed to close the transport")
         self.questions.stop()
         context.fsm.stop(drain=self._drain)
 
@@ -379,7 +390,7 @@ class Node:
         try:
             self._on_stopped()
         except Exception:
-            self.context.log.exception("the stores did not close cleanly")
+            self.context.log.exception("failed to close the stores")
         self._stopped = True
         self._stop_waiters.notify()
         self.context.leadership_news.notify()
@@ -396,22 +407,22 @@ class Node:
 
 
 def _refuse_used_transport(transport: Transport) -> None:
-    """Raise ConfigError if a server of this process has it: that one would not get its requests any more."""
+    """Raise ``ConfigError`` if another server uses ``transport``, because it would stop receiving requests."""
     user = getattr(transport, "in_use_by", None)
     if user is not None:
         raise ConfigError(
-            f"the transport at {transport.local_address} is in use by the server {user}: make one for each server, "
-            f"with an address of its own"
+            f"the transport at {transport.local_address} is already in use by server {user}. Create a "
+            "separate transport, with its own address, for each server"
         )
 
 
 def _dispose(event: Any, notifier: Notifier, refused: Callable[[], RaftError]) -> None:
-    """What becomes of an event that reaches a main thread that is gone."""
+    """Complete an event that arrives after the main loop has exited."""
     if isinstance(event, _WITH_FUTURE):
         notifier.fail([event.future], refused)
     elif isinstance(event, LeaderQuestion):
         event.answer(refused())
     elif isinstance(event, SnapshotTaken):
-        event.finish()  # it is durable, whoever notes it
+        event.finish()  # The snapshot is durable even though the main thread did not record it.
     elif isinstance(event, IncomingRpc):
         event.respond(TransportError("raft is already shutdown"))

@@ -1,8 +1,8 @@
-"""Requests that show that their sender's log and ours are not one log.  Main thread only.
+"""Detection of requests from servers whose log belongs to a different cluster. Main thread only.
 
-Two clusters have entries of the same index and term, so Raft's own check lets a server with another
-cluster's disk in, and both sides would go on with different states.  Such requests are answered
-here, before any role sees them: nothing is taken, nothing is dropped, and no term or vote changes.
+Unrelated clusters have entries with the same index and term, so Raft's consistency check would accept a
+server that has another cluster's data, and the state machines would silently diverge. Such requests are
+rejected here before any role sees them, so they cannot change the log, the term or the vote.
 """
 
 from __future__ import annotations
@@ -28,46 +28,49 @@ from ..rules.replication import count_already_stored, is_contiguous
 from .node_state import NodeState
 
 ADVICE = (
-    "Stop the server that does not belong here, move its data directory away, and start it with an empty one: "
-    "it gets everything from the others"
+    "Stop the server that has the wrong data, move its data directory away, and restart it with an empty "
+    "one; it will catch up from the other members"
 )
-"""What to do about a log of another cluster, for the end of a text."""
+"""The advice appended to messages about a foreign log."""
 
 
 def describe_foreign(peer: Server, leader: str) -> str:
-    """What a leader says of a peer that refused its log."""
+    """Return the leader's message about a peer that rejected its log as foreign."""
     return (
-        f"the log of {peer.id!r} at {peer.address!r} is not the log of this cluster, which {leader!r} leads: its data "
-        f"directory belongs to another cluster, or to a copy of this one that went on by itself, or is damaged. "
-        f"Nothing was taken over"
+        f"the log of {peer.id!r} at {peer.address!r} does not match the log of this cluster (leader "
+        f"{leader!r}): its data directory belongs to another cluster, comes from a diverged copy of this "
+        "one, or is corrupt. No entries were replicated"
     )
 
 
 class ForeignLogs:
-    """Finds them out.
-
-    One for each server.
+    """A filter that compares the log checksums in incoming requests with the local log.
 
     Attributes:
-        told: what was said about whom.
+        reported: The message that was logged for each rejected sender, by server ID.
     """
 
     def __init__(self, state: NodeState, header: RpcHeader) -> None:
         self._state = state
         self._header = header
-        self._refused: tuple[str, int] | None = None  # a leader, and its term
+        self._refused: tuple[str, int] | None = None  # The ID and term of the last rejected leader.
         self.told: dict[str, str] = {}
 
     def answer(
         self, request: Request | InstallSnapshotRequest
     ) -> tuple[Response | InstallSnapshotResponse, str] | None:
-        """What to answer a request of another log, and what to log about it ("" if that was said); None: go on."""
+        """Check whether ``request`` comes from a server with a foreign log.
+
+        Returns:
+            None if the request may be processed. Otherwise, the rejection to send and the message to log,
+            which is empty if this sender was already reported.
+        """
         if self._refused is None and isinstance(request, AppendEntriesRequest) and request.entries:
             last = self._state.log.last
             if request.prev_log_entry == last.index and request.lineage == self._state.log.checksum.name(
                 last
             ):
-                return None  # nearly always
+                return None  # Fast path: the request extends the end of the local log.
         match request:
             case AppendEntriesRequest() | InstallSnapshotRequest():
                 why = self._look_at_leader(request)
@@ -86,16 +89,19 @@ class ForeignLogs:
     def _look_at_leader(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> str | None:
         sender = request.header.id or request.header.addr
         if self._refused == (sender, request.term):
-            return "its log was refused before"  # where it agrees further back, it would send the rest again
+            # Keep rejecting. Otherwise the leader would back up to where the logs match and resend the rest.
+            return "its log was already rejected in this term"
         why = self._difference(request.lineage)
         if why is None and isinstance(request, AppendEntriesRequest):
             why = self._difference_in_entries(request)
-        if why is None and request.term >= self._state.ballot.term:  # an old leader's request proves nothing
+        # A stale leader may legitimately lack committed entries.
+        if why is None and request.term >= self._state.ballot.term:
             why = self._difference_in_committed(request)
         if why is not None:
             self._refused = (sender, request.term)
             if self._state.leader is not None and self._state.leader[0] == sender:
-                self._state.leader = None  # or a thread of the transport would go on answering its heartbeats
+                # Otherwise a transport thread would keep acknowledging this leader's heartbeats.
+                self._state.leader = None
         return why
 
     def _difference(self, lineage: bytes) -> str | None:
@@ -108,12 +114,12 @@ class ForeignLogs:
         return None if mark is None else _at(mark)
 
     def _difference_in_entries(self, request: AppendEntriesRequest) -> str | None:
-        """Whether entries that we hold already are others than those that the leader sends."""
+        """Describe a mismatch between the request's entries and stored entries with the same index and term."""
         log, entries = self._state.log, request.entries
         if not entries or entries[0].index > log.last.index:
             return None
         if not is_contiguous(request.prev_log_entry, request.prev_log_term, entries, request.term):
-            return None  # damaged on its way, which says nothing of the sender
+            return None  # The request was corrupted in transit, which proves nothing about the sender's log.
         value = _value_before(entries[0], decode_lineage(request.lineage), log.checksum.since)
         count = count_already_stored(entries, log.last.index, log.term_at, log.snapshot.index)
         if value is None or not count:
@@ -125,15 +131,16 @@ class ForeignLogs:
         return None if own is None or own == theirs else _at(Mark(last.index, last.term, theirs))
 
     def _difference_in_committed(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> str | None:
-        """Whether the leader's log has an entry of another term where we have one that is committed.
+        """Describe a committed local entry that has a different term in the leader's log, if there is one.
 
-        No leader of this cluster can (§5.4.3): one of us has a copy of its disk that went on apart.
+        Every legitimate leader has all committed entries (§5.4.3), so a mismatch means that one of the two
+        servers runs on a diverged copy of the cluster's data.
         """
         theirs = _marked(request.lineage)
         if isinstance(request, AppendEntriesRequest) and not request.is_heartbeat:
             prev, term, entries = request.prev_log_entry, request.prev_log_term, request.entries
             if not is_contiguous(prev, term, entries, request.term):
-                return None  # damaged on its way
+                return None  # The request was corrupted in transit.
             theirs.append(LogPosition(term, prev))
             if entries and entries[0].index <= self._state.commit_index:
                 theirs += [LogPosition(entry.term, entry.index) for entry in entries]
@@ -143,20 +150,23 @@ class ForeignLogs:
         state, log = self._state, self._state.log
         for position in theirs:
             index = position.index
-            # A snapshot may be from outside, and its leader lost with it: others judge that (rpc_handlers.stranded).
+            # Skip the snapshot's index. The snapshot may come from a user restore whose leader failed before
+            # it was committed; rpc_handlers.reject_diverged handles that case.
             if not 0 < index <= state.commit_index or index == log.snapshot.index:
                 continue
             term = log.term_at(index)
-            if term is None:  # its entry is gone
+            if term is None:  # The entry was compacted.
                 term = next((mark.term for mark in log.checksum.marks if mark.entry == index), position.term)
             if term != position.term:
-                return f"entry {index} is of term {position.term} there, and of term {term} here, where it is committed"
+                return (
+                    f"entry {index} has term {position.term} there, but was committed here with term {term}"
+                )
         return None
 
     def lacks_committed(self, request: RequestVoteRequest | RequestPreVoteRequest) -> bool:
-        """Whether the candidate's log shows that it has not got what we know to be committed.
+        """Return whether the candidate's checksums show that it lacks an entry known to be committed.
 
-        Then it cannot lead by right (§5.4.3), however far its log goes.
+        Such a candidate must not become leader (§5.4.3), however long its log is.
         """
         return self._committed_otherwise(_marked(request.lineage)) is not None
 
@@ -165,7 +175,7 @@ class ForeignLogs:
         if isinstance(request, InstallSnapshotRequest):
             return InstallSnapshotResponse(header, request.term, foreign=True)
         if isinstance(request, AppendEntriesRequest):
-            # In its own term: ours, of another cluster, must not end its leadership.
+            # Respond with the sender's term. A term from another cluster must not make it step down.
             return AppendEntriesResponse(header, request.term, state.log.last.index, foreign=True)
         if isinstance(request, RequestVoteRequest):
             return RequestVoteResponse(header, state.ballot.term)
@@ -174,9 +184,10 @@ class ForeignLogs:
     def _describe(self, sender: RpcHeader, why: str) -> str:
         own = self._state.server_id
         return (
-            f"the log of {sender.id!r} at {sender.addr!r} and the log of {own!r} here are not one log: {why}. The data "
-            f"directory of one of them belongs to another cluster, or to a copy of this one that went on by itself, or "
-            f"is damaged: that of {own!r} if the other members follow {sender.id!r}. Nothing was taken over. {ADVICE}"
+            f"the log of {sender.id!r} at {sender.addr!r} does not match the log of this server, {own!r}: "
+            f"{why}. One of the two data directories belongs to another cluster, comes from a diverged copy "
+            f"of this one, or is corrupt. If the other members follow {sender.id!r}, the wrong one is that "
+            f"of {own!r}. No entries were replicated. {ADVICE}"
         )
 
 
@@ -186,11 +197,14 @@ def _marked(lineage: bytes) -> list[LogPosition]:
 
 
 def _at(mark: Mark) -> str:
-    return f"both have an entry {mark.entry} of term {mark.term}, and what they hold up to there differs"
+    return (
+        f"both logs have entry {mark.entry} with term {mark.term}, but their checksums up to that entry "
+        "differ"
+    )
 
 
 def _value_before(entry: Log, lineage: Lineage | None, since: int) -> int | None:
-    """The leader's checksum before ``entry``, if it can be compared with ours."""
+    """Return the leader's checksum just before ``entry``, or None if it is missing or not comparable."""
     if lineage is None or lineage.since != since:
         return None
     if entry.index == since + 1:

@@ -1,6 +1,7 @@
-"""What a server knows about itself.  The main thread changes it; others read single values.
+"""A server's Raft state. The main thread modifies it, and other threads may read individual attributes.
 
-Everything durable is saved before memory changes, so memory never runs ahead of disk.
+Persistent state is written to disk before it is updated in memory, so the server never acts on a term or vote
+that a crash could erase.
 """
 
 from __future__ import annotations
@@ -22,15 +23,16 @@ _CHECKSUM_KEY = b"LogChecksum"
 
 
 class NodeState:
-    """Ballot, log, commit index, configurations, and who leads.
+    """A server's hard state, log, commit index, configurations and current leader.
 
     Attributes:
-        role: as other threads may see it.
-        leader: (id, address) of the leader as far as known, or None.  Replaced whole.
-        last_contact: when a leader was heard last, an instant of the runtime's clock, or None.
-        commit_index: highest index known to be committed; after a start, the snapshot's or what
-            was stored with the entries (restore_committed_logs).
-        remembers_at: the commit index at which the log's checksum is stored next, and ``advance_commit`` may block.
+        role: The current role, as published to other threads.
+        leader: The ID and address of the known leader, or None.
+        last_contact: The time on the runtime's clock of the last request from a leader, or None.
+        commit_index: The highest index known to be committed. At startup it is the snapshot's index or, with
+            ``restore_committed_logs``, the commit index saved with the log.
+        next_checksum_save: The commit index at which ``advance_commit`` next saves the log checksum, which
+            blocks on the disk.
     """
 
     def __init__(
@@ -40,13 +42,13 @@ class NodeState:
         stable_store: StableStore,
         snapshot: SnapshotMeta | None = None,
     ) -> None:
-        """Read what the stores hold.
+        """Load the state from the stores.
 
         Args:
-            snapshot: the newest readable one, or None.
+            snapshot: The latest readable snapshot, or None.
 
         Raises:
-            StorageError: they cannot be read, or hold what cannot be.
+            StorageError: If a store cannot be read or its contents are inconsistent.
         """
         self.server_id = server_id
         self.role = RaftState.FOLLOWER
@@ -63,25 +65,29 @@ class NodeState:
         self.configurations = _read_configurations(log_store, self.log, snapshot)
 
     def check_ballot(self) -> None:
-        """Refuse a ballot that is older than the log, which nobody writes without a ballot of its term.
+        """Verify that the persisted term is not older than the last log entry.
+
+        A server always persists a term before it stores entries of that term.
 
         Raises:
-            CorruptStoreError: the latest ballot is lost, and perhaps a vote with it.
+            CorruptStoreError: If the term is older, which means that the latest term and possibly a vote were
+                lost.
         """
         if self.ballot.term < self.log.last.term:
             raise CorruptStoreError(
-                f"log and snapshot of {self.server_id} end in term {self.log.last.term}, and its ballot is of term "
-                f"{self.ballot.term}: the latest ballot is lost, and perhaps a vote with it. {REJOIN}"
+                f"the log or snapshot of {self.server_id} ends in term {self.log.last.term}, but its "
+                f"persisted term is {self.ballot.term}: the latest term, and possibly a vote, was lost. "
+                f"{REJOIN}"
             )
 
     @property
     def configuration(self) -> Configuration:
-        """The latest configuration in the log: the one in force."""
+        """The active configuration: the latest one in the log, whether or not it is committed."""
         return self.configurations.latest
 
     @property
     def has_just_come(self) -> bool:
-        """Whether it has neither a log nor members yet."""
+        """Whether this server has neither log entries nor a configuration."""
         return self.log.last.index == 0 and not self.configuration.servers
 
     @property
@@ -90,10 +96,10 @@ class NodeState:
 
     @property
     def may_be_needed(self) -> bool:
-        """Whether this server votes, or has given its vote back in an entry that may not be committed.
+        """Whether this server is a voter, or lost its vote in a change that may not be committed yet.
 
-        Those who lack that entry may not be able to elect anybody without it, so it has to stand
-        until the entry is committed; its own vote does not count (dissertation §4.2.2).
+        Servers that lack that entry may be unable to elect anyone else, so this server must keep campaigning
+        until the entry is committed. It does not count its own vote (dissertation §4.2.2).
         """
         known = self.configurations
         was_voter = known.latest_index > self.commit_index and known.committed.is_voter(self.server_id)
@@ -101,44 +107,49 @@ class NodeState:
 
     @property
     def is_alone(self) -> bool:
-        """Whether nobody else can lead: no other has a vote, or had one until a change that may not be committed."""
+        """Whether this server is the only voter in both the latest and the committed configuration.
+
+        If so, no other server can become leader.
+        """
         known = self.configurations
         voters = (*known.latest.voters, *known.committed.voters)
         return self.is_voter and all(voter.id == self.server_id for voter in voters)
 
     def save_ballot(self, ballot: Ballot) -> None:
-        """Make ``ballot`` durable, then current.
+        """Persist ``hard_state``, and then make it current.
 
         Raises:
-            StorageError: it may or may not be stored; this server must stop.
+            StorageError: If the write fails. The state may or may not be stored, so the server must stop.
         """
         if ballot == self.ballot:
             return
         if ballot.term < self.ballot.term:
             raise CorruptStoreError(
-                f"{self.server_id} would go back from term {self.ballot.term} to {ballot.term}. Keep its data "
-                f"directory and report a bug: Raft forbids this (§5.1)."
+                f"{self.server_id} tried to lower its term from {self.ballot.term} to {ballot.term}. Keep "
+                "its data directory and report a bug: Raft forbids this (§5.1)."
             )
         try:
             self._stable.set(BALLOT_KEY, encode_ballot(ballot))
         except NodeFailedError:
             raise
         except Exception as error:
-            raise StorageError(f"the stable store could not save term {ballot.term}: {error}") from error
+            raise StorageError(f"failed to save term {ballot.term} to the stable store: {error}") from error
         if ballot.term > self.ballot.term:
-            self.leader = None  # nobody is known to lead the new term
+            self.leader = None  # The leader of the new term is not known yet.
         self.ballot = ballot
 
     def adopt_term(self, term: int) -> None:
-        """Enter ``term`` if it is above ours, with an unspent vote (§5.1)."""
+        """Advance to ``term`` and clear the vote, if ``term`` is valid and higher than the current term
+        (§5.1).
+        """
         if self.ballot.term < term <= LAST_TERM:
             self.save_ballot(self.ballot.at_term(term))
 
     def take_configurations(self, logs: list[Log]) -> None:
-        """Put the configurations among ``logs``, which were just appended, in force.
+        """Activate the configuration entries among the newly appended ``logs``.
 
         Raises:
-            CorruptStoreError: one of them cannot be read.
+            CorruptStoreError: If a configuration cannot be decoded.
         """
         for log in logs:
             if log.type is LogType.CONFIGURATION:
@@ -147,12 +158,13 @@ class NodeState:
                 )
 
     def take_snapshot_position(self, meta: SnapshotMeta) -> None:
-        """A snapshot of a leader, durable here, takes the place of the log up to its position.
+        """Replace a prefix of the log with a durable snapshot received from the leader.
 
-        Entries after it stay only if the log agrees with it there (Figure 13, steps 6 and 7).
+        Later entries are kept only if the log matches the snapshot's last index and term (Figure 13, steps 6
+        and 7).
 
         Raises:
-            StorageError: the old log could not be dropped; this server must stop.
+            StorageError: If the old log cannot be deleted. The server must stop.
         """
         log = self.log
         position = LogPosition(meta.term, meta.index)
@@ -167,13 +179,13 @@ class NodeState:
         self.commit_index = meta.index
 
     def advance_commit(self, index: int) -> None:
-        """Note that everything up to ``index`` is committed.  It never goes back."""
+        """Raise the commit index to ``index``. The commit index never decreases."""
         if index <= self.commit_index:
             return
         if index > self.log.last.index:
             raise CorruptStoreError(
-                f"{self.server_id} would commit entry {index}, but its log ends at {self.log.last.index}. Keep its "
-                f"data directory and report a bug: Raft forbids this (§5.3)."
+                f"{self.server_id} tried to commit entry {index}, but its log ends at "
+                f"{self.log.last.index}. Keep its data directory and report a bug: Raft forbids this (§5.3)."
             )
         self.commit_index = index
         self.configurations = self.configurations.with_commit(index)
@@ -187,14 +199,16 @@ class NodeState:
         except NodeFailedError:
             raise
         except Exception as error:
-            raise StorageError(f"the stable store could not save the log's checksum: {error}") from error
+            raise StorageError(f"failed to save the log checksum to the stable store: {error}") from error
 
 
 def encode_ballot(ballot: Ballot) -> bytes:
-    """The one record that holds term, vote and newborn mark: version, numbers, then the vote.
+    """Encode the term, vote and catch-up target as a single record, so that they are saved atomically.
 
-    Version 2 has a position between them: for whom a newborn that has joined may vote.  Versions 3 and 4 are 1 and 2
-    with the seconds of a promise before the vote; older servers, which would forget it, refuse them.
+    Version 1 is a fixed-size header followed by the vote. Version 2 inserts
+    ``CatchUpTarget.min_candidate_log`` after the header. Versions 3 and 4 extend versions 1 and 2 with
+    ``max_lease_s`` before the vote. Older releases reject those two versions, which is intended: they would
+    not honor the lease grant.
     """
     newborn = ballot.newborn
     vote = b"" if ballot.voted_for is None else ballot.voted_for.encode()
@@ -222,23 +236,23 @@ _NEWEST_VERSION = 4
 
 
 def load_ballot(stable_store: StableStore) -> Ballot:
-    """The ballot that ``stable_store`` holds; term 0 if there is none.
+    """Load the hard state from ``stable_store``, or return the initial state (term 0) if there is none.
 
     Raises:
-        StorageError: it cannot be read.
+        StorageError: If the record cannot be read or decoded.
     """
     try:
         record = stable_store.get(BALLOT_KEY)
     except NodeFailedError:
         raise
     except Exception as error:
-        raise StorageError(f"the stable store could not read term and vote: {error}") from error
+        raise StorageError(f"failed to read the term and vote from the stable store: {error}") from error
     if record is None:
         return Ballot()
     if record and not 1 <= record[0] <= _NEWEST_VERSION:
         raise CorruptStoreError(
-            f"the record of term and vote has version {record[0]}, and this pyraft knows "
-            f"versions 1 to {_NEWEST_VERSION}: use the pyraft that wrote it, or a newer one"
+            f"the term and vote record has version {record[0]}, but this release supports versions 1 to "
+            f"{_NEWEST_VERSION}. Use the pyraft release that wrote it, or a newer one"
         )
     try:
         version, term, has_vote, is_newborn, born_term, target = _BALLOT.unpack_from(record)
@@ -251,18 +265,18 @@ def load_ballot(stable_store: StableStore) -> Ballot:
             at += _SECONDS.size
         vote = record[at:].decode()
     except (struct.error, UnicodeDecodeError) as found:
-        raise CorruptStoreError(f"the record of term and vote cannot be read: {found}") from found
+        raise CorruptStoreError(f"failed to decode the term and vote record: {found}") from found
     newborn = Newborn(born_term, target, joined) if is_newborn else None
     return Ballot(term, vote if has_vote else None, newborn, bound_for)
 
 
 def is_empty(log_store: LogStore, stable_store: StableStore, snapshot_store: SnapshotStore) -> bool:
-    """Tell whether nothing says yet how this server began: the others must be asked whether they know it.
+    """Return whether the stores have no entries, snapshots or catch-up target, so that discovery must run.
 
-    Also true after a crash before it had heard enough of them.  Reads from disk.
+    This is also true after a crash during discovery. The function reads from disk.
 
     Raises:
-        StorageError, CorruptStoreError: as ``load_ballot``.
+        StorageError: If the hard state cannot be read or decoded.
     """
     if log_store.last_index() > 0 or len(snapshot_store.list()) > 0:
         return False
@@ -270,9 +284,9 @@ def is_empty(log_store: LogStore, stable_store: StableStore, snapshot_store: Sna
 
 
 def _read_configurations(store: LogStore, log: NodeLog, snapshot: SnapshotMeta | None) -> Configurations:
-    """The snapshot's configuration, then those among the entries behind it.
+    """Rebuild the configurations from the snapshot and the configuration entries after it.
 
-    Each one found makes the one before it committed.
+    Each configuration entry implies that the previous one is committed.
     """
     found = Configurations()
     if snapshot is not None:
@@ -286,7 +300,7 @@ def _read_configurations(store: LogStore, log: NodeLog, snapshot: SnapshotMeta |
         try:
             entry = log.stored(index)
         except LogNotFoundError:
-            continue  # a gap, which some stores may have
+            continue  # Some log stores allow gaps.
         if entry.type is LogType.CONFIGURATION:
             found = found.with_appended(decode_configuration(entry.data), index)
     return found

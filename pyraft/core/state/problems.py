@@ -1,17 +1,15 @@
-"""What is wrong with one server, in plain words: who is missing, since when and why, and what it waits for itself.
+"""Diagnostics for operators. Nothing in this module affects Raft's decisions.
 
-The log, ``Raft.status()`` and whoever waits for a leader in vain all say what stands here.  Threads
-that talk to peers bring the facts; nothing is decided by them.
+``Problems`` collects the current problems of one server, such as unreachable peers and the reasons why there
+is no leader. The log, ``Raft.status()`` and the timeout error of a wait for a leader all report from it.
 
-Which state machines the servers of this process have, and which ones have the state of an earlier server.
+``register_fsm`` detects an FSM object that is shared between servers or reused after a restart. A server
+replays its log at startup, so such an FSM receives commands twice. This is a warning rather than an error,
+because the application may have reset the object or its commands may be idempotent.
 
-After a start the log is applied from its beginning, or from a snapshot on.  An object that has applied it before gets
-every command twice, and so does one that two servers share.  That is said and not refused: a program may have set the
-object back by hand, and where a command may be repeated it is harmless.
-
-What the settings of a server say, and its directory says otherwise.  Pure; texts for its log.
-
-The directory counts.  It may lag behind the cluster, so each text holds, too, where the change was made already.
+``startup_warnings`` compares a server's settings with its stored configuration, which takes precedence. The
+stored configuration may lag behind the cluster, so each message must also be accurate if the suggested change
+has already been made.
 """
 
 from __future__ import annotations
@@ -28,9 +26,10 @@ from ...transport.base import WrongServerError
 from .node_state import NodeState, RaftState
 
 LASTING = 5.0
-"""Seconds that a trouble must have lasted before it is worth a warning: starts, stops and elections take less."""
+"""Seconds that a problem must persist before it is logged. Restarts and elections normally take less."""
 _SAY_SO_EVERY = 60.0
-_WORD_COUNTS = 10.0  # seconds that the word of another server outlasts broken connections, or its silence
+# Seconds for which a response that revealed a wrong server or a foreign log stays relevant.
+_WORD_COUNTS = 10.0
 _OTHER_LANGUAGE = (
     "WRONG_VERSION",
     "TLS handshake",
@@ -52,31 +51,32 @@ _PLAIN = {
     "made the certificate",
 }
 """What is in the words of every transport, and what it means."""
-_LONGEST = 1000  # characters of an answer
+_LONGEST = 1000  # The maximum number of characters kept from an error message.
 _NOTES_EVERY = 24 * 60 * 60.0
-_REMOVED = "if it was removed on purpose, stop it for good; else "
+_REMOVED = "if it was removed intentionally, shut it down permanently; otherwise "
 
 
 class Missing(NamedTuple):
-    """A peer of which nothing good is heard."""
+    """A peer whose latest request failed, with the time of the first failure and the latest reason."""
 
     peer: Server
     since: float
     why: str
-    stranger_at: float | None = None  # when another server answered there
+    stranger_at: float | None = None  # When a different server last responded at the peer's address.
 
     def tell(self, now: float) -> str:
         seconds = max(now - self.since, 0)
         return (
-            f"{shown(self.peer.id)} at {shown(self.peer.address)} is missing for {seconds:.0f} s: {self.why}"
+            f"{shown(self.peer.id)} ({shown(self.peer.address)}) has been unreachable for {seconds:.0f} s: "
+            f"{self.why}"
         )
 
 
 class Problems:
-    """Those of one server.  Any thread, unless said otherwise.
+    """The current problems of one server. Methods may be called from any thread unless noted otherwise.
 
     Attributes:
-        first_members: the list that it was started with, if there was one.
+        first_members: The initial configuration given at startup, or an empty one.
     """
 
     def __init__(
@@ -87,12 +87,12 @@ class Problems:
         warn: Callable[[str], None],
         of_transport: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """Prepare.
+        """Start with no problems recorded.
 
         Args:
-            address: under which others reach this server.
-            warn: writes a line into the log.
-            of_transport: what the transport has to complain of.
+            address: The address at which peers reach this server.
+            warn: Logs a warning.
+            transport_problems: Returns the problems that the transport reports.
         """
         self.first_members = Configuration()
         self._state = state
@@ -100,90 +100,99 @@ class Problems:
         self._now = now
         self._warn = warn
         self._of_transport = of_transport
-        self._missing: dict[tuple[str, str], Missing] = {}  # by id and by what was tried
+        self._missing: dict[tuple[str, str], Missing] = {}  # Keyed by peer ID and request kind.
         self._notes: dict[str, str] = {}
-        # By whose they are: what is said of them, and when.
+        # The message and the time at which it was recorded, by peer ID.
         self._other_logs: dict[str, tuple[str, float]] = {}
-        self._elsewhere: tuple[str, Configuration] | None = None  # who said so, and a cluster without us
+        # A peer and the configuration that it reported, which excludes this server.
+        self._elsewhere: tuple[str, Configuration] | None = None
         self._leaderless_since: float | None = (
-            None  # the first look that found it so: a clock may have stood still
+            # The time of the first check that found no leader. The last contact time would also count a pause
+            # of the process.
+            None
         )
         self._say_at = 0.0
-        self._said: dict[str, float] = {}  # notes, and when
+        self._said: dict[str, float] = {}  # When each message may be logged again.
         self._said_missing: set[str] = set()
 
-    # -- facts -----------------------------------------------------------------------------------
+    # -- Recording --
 
     def missed(self, peer: Server, error: BaseException, tried: str = "") -> None:
-        """``peer`` did not answer, or not as it should.
+        """Record that a request to ``peer`` failed with ``error``.
 
         Args:
-            tried: what, where one thing may work while another does not.
+            kind: The kind of request. Kinds are tracked separately, because one may fail while another
+                succeeds.
         """
         known = self._missing.get((peer.id, tried))
         since = known.since if known is not None and known.peer.address == peer.address else self._now()
         now, is_stranger = self._now(), isinstance(error, WrongServerError)
         lately = known is not None and known.peer == peer and now - (known.stranger_at or -inf) < _WORD_COUNTS
         if lately and not is_stranger:
-            return  # its connections are closed then, and that is no news
+            # Connections to a wrong server are closed. Do not let the resulting errors hide the cause.
+            return
         why = in_plain_words(str(error) or repr(error), peer.id, peer.address)
         self._missing[peer.id, tried] = Missing(peer, since, why, now if is_stranger else None)
 
     def reached(self, peer_id: str, tried: str = "") -> None:
-        """It answered."""
+        """Record that a request to the peer succeeded."""
         if self._missing:
             self._missing.pop((peer_id, tried), None)
 
     def forget(self, tried: str) -> None:
-        """Nobody tries that any more."""
+        """Discard the failures of a kind of request that is no longer sent."""
         for id, kind in list(self._missing):
             if kind == tried:
                 self._missing.pop((id, kind), None)
 
     def led_by_another(self) -> None:
-        """That server looks after the others from now on."""
+        """Discard the problems with peers, because another server is now the leader and monitors them."""
         self._missing.clear()
         self._other_logs.clear()
         self._elsewhere = None
-        self._notes.pop("double", None)  # the others find us
+        # The leader has reached this server, so there is no duplicate at its address.
+        self._notes.pop("double", None)
 
     def heard_of_cluster(self, peer_id: str, members: Configuration) -> None:
-        """``peer_id`` has a cluster of these members."""
+        """Record the configuration that ``peer_id`` reported, if it excludes this server."""
         if members.servers and members.find(self._state.server_id) is None:
             self._elsewhere = (peer_id, members)
 
     def has_another_log(self, peer_id: str, text: str | None) -> None:
-        """The log of ``peer_id`` and ours are not one log, as ``text`` says; None: they are."""
+        """Record the message about a peer's foreign log, or clear it if ``text`` is None."""
         if text is not None:
             self._other_logs[peer_id] = text, self._now()
         elif self._other_logs:
             self._other_logs.pop(peer_id, None)
 
     def note(self, topic: str, text: str | None) -> None:
-        """Something else is wrong, until it is None.  It is a warning at the next look, and again once a day."""
+        """Set the problem for ``topic``, or clear it if ``text`` is None.
+
+        The problem is logged at the next check, and then once a day while it lasts.
+        """
         if text is None:
             self._notes.pop(topic, None)
         else:
             self._notes[topic] = text
 
-    # -- what is told ------------------------------------------------------------------------------
+    # -- Reporting --
 
     def why_missing(self, peer_id: str) -> str | None:
-        """What came of the latest tries to reach that peer; None if all is well."""
+        """Return the reason why requests to the peer are failing, or None if they are not."""
         for missing in list(self._missing.values()):
             if missing.peer.id == peer_id:
                 return missing.why
         return None
 
     def stranger_at(self, peer: Server) -> str | None:
-        """What is wrong if another server answers where ``peer`` should be."""
+        """Return the error message if a different server responds at the address of ``peer``, or None."""
         for missing in list(self._missing.values()):
             if missing.peer.id == peer.id and missing.peer.address == peer.address and missing.stranger_at:
                 return missing.why
         return None
 
     def tell(self) -> tuple[str, ...]:
-        """Everything that is wrong now; nothing where all is well."""
+        """Return a message for each current problem."""
         texts = [*list(self._notes.values()), *self._of_transport()]
         state = self._state
         if state.role is RaftState.SHUTDOWN:
@@ -199,18 +208,21 @@ class Problems:
         return (*texts, *missing)
 
     def why_no_leader(self) -> str:
-        """The same for somebody who waits for a leader, who gets to read something in any case."""
+        """Return the current problems as one message for a caller that is waiting for a leader. Never empty."""
         voters = _names(self._state.configuration.voters)
-        return "; ".join(self.tell()) or f"are a majority of {voters} running, and can they reach each other?"
+        return (
+            "; ".join(self.tell())
+            or f"check that a quorum of the voters ({voters}) is running and that they can reach each other"
+        )
 
     def _texts_of_other_logs(self) -> dict[str, str]:
-        """Of members, and of who leads another cluster and takes us for a member of that."""
+        """Return the foreign log messages for members, and for non-members that made contact recently."""
         lately, members = self._now() - _WORD_COUNTS, self._state.configuration
         found = list(self._other_logs.items())
         return {id: text for id, (text, at) in found if at >= lately or members.find(id) is not None}
 
     def _missing_peers(self) -> list[Missing]:
-        """Members of which nothing good is heard, each once, the longest first."""
+        """Return one record for each unreachable member, starting with the longest outage."""
         members = self._state.configuration
         by_id: dict[str, Missing] = {}
         for missing in sorted(list(self._missing.values()), key=lambda one: one.since):
@@ -224,32 +236,38 @@ class Problems:
         join = f"call add_voter({id!r}, {self._address!r}) on its leader"
         if self._elsewhere is not None:
             who, others = self._elsewhere
-            cluster = f"{shown(who)} has a cluster of {_names(others.servers)}"
+            cluster = f"{shown(who)} belongs to a cluster ({_names(others.servers)})"
             is_new = not members.servers
-            return [f"{cluster}, and {shown(id)} is no member of it: {'' if is_new else _REMOVED}{join}"]
+            return [f"{cluster} that does not include {shown(id)}: {'' if is_new else _REMOVED}{join}"]
         if "arrival" in self._notes:
             return []
         if not members.servers:
             return [
-                "it knows no cluster: pass bootstrap= to open(), call bootstrap_cluster(), or add it to a cluster"
+                "this server has no cluster configuration: pass bootstrap= to open(), call "
+                "bootstrap_cluster(), or add it to a cluster"
             ]
         own = members.find(id)
         if own is None:
             names = _names(members.servers)
-            return [f"it is no member of its cluster any more, which has {names}: {_REMOVED}{join}"]
-        if own.address != self._address and "double" not in self._notes:  # which says so, too
+            return [f"this server is no longer a member of its cluster ({names}): {_REMOVED}{join}"]
+        # The duplicate ID message already covers this.
+        if own.address != self._address and "double" not in self._notes:
             return [looked_for_elsewhere(own, self._address), *self._why_no_leader_among(members)]
         return self._why_no_leader_among(members)
 
     def _why_no_leader_among(self, members: Configuration) -> list[str]:
-        """As a member of these."""
+        """Return the reasons why a server that belongs to ``members`` has no leader."""
         state = self._state
         if state.ballot.newborn is not None:
             return [
-                "its disk was empty, and it neither votes nor stands until a leader has brought it up to date"
+                "this server started with an empty disk and will not vote or campaign until a leader has "
+                "brought it up to date"
             ]
         if not state.may_be_needed:
-            return [f"it has no vote, and waits until {_names(members.voters)} have a leader"]
+            return [
+                f"this server is a non-voter and is waiting for the voters ({_names(members.voters)}) to "
+                "elect a leader"
+            ]
         return self._why_no_majority(members)
 
     def _why_no_majority(self, members: Configuration) -> list[str]:
@@ -258,16 +276,19 @@ class Problems:
         there, needed = sum(voter.id not in missing for voter in voters), len(voters) // 2 + 1
         if there >= needed:
             return []
-        return [f"{needed} of the voters {_names(voters)} are needed, and {there} can be reached from here"]
+        return [
+            f"a quorum requires {needed} of the voters ({_names(voters)}), but this server can reach only "
+            f"{there}"
+        ]
 
-    # -- what is said without being asked; main thread -----------------------------------------------
+    # -- Periodic logging (main thread) --
 
     def leaderless_s(self, now: float) -> float:
-        """For how many seconds this server has known no leader, as far as it has looked."""
+        """Return the seconds since a periodic check first found no leader, or 0 if there is one."""
         return 0.0 if self._leaderless_since is None else now - self._leaderless_since
 
     def say(self, now: float) -> None:
-        """Write down what has lasted; what goes on, once a minute."""
+        """Log the problems that have persisted. A missing leader is logged again once a minute."""
         self._say_notes(now)
         state = self._state
         is_led = state.leader is not None and now - (state.last_contact or 0.0) < LASTING
@@ -286,7 +307,9 @@ class Problems:
             self._warn(f"no leader for {silent_s:.0f} s: {self.why_no_leader()}")
 
     def _waits_to_be_added(self) -> bool:
-        """Whether it came without a list of members, as new ones do; somebody is about to add it."""
+        """Return whether this is a new server without a configuration, which is expected to have no leader
+        yet.
+        """
         return self._state.has_just_come and not self._notes and self._elsewhere is None
 
     def _say_who_is_missing(self, now: float) -> None:
@@ -316,7 +339,7 @@ def in_plain_words(error: str, id: str, address: str) -> str:
 
 
 def _one_line(text: str) -> str:
-    """What another program answered may hold anything; it must not look like lines of our log."""
+    """Truncate ``text`` and escape control characters, so that a remote response cannot forge log lines."""
     text = text[:_LONGEST]
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
@@ -326,44 +349,48 @@ def _names(servers: Iterable[Server]) -> str:
 
 
 class User(Protocol):
-    """A server, which holds its state machine: so nothing else gets that ``id()`` before it is gone itself."""
+    """A server that uses an FSM.
+
+    It keeps the FSM alive, so the FSM's ``id()`` cannot be reused while the server is registered.
+    """
 
     @property
     def id(self) -> str:
-        """Its name."""
+        """The server's ID."""
 
 
-# By id(), for a class may have made its objects unhashable.
+# Keyed by id(), because an FSM may be unhashable.
 _users: WeakValueDictionary[int, User] = WeakValueDictionary()
 _changed: WeakValueDictionary[int, FSM] = WeakValueDictionary()
 
 
 def begin(fsm: FSM, server: User, is_restored: bool) -> str:
-    """``server`` starts, and has ``fsm`` from now on; return what is wrong with that, or "".
+    """Register ``server`` as the user of ``fsm``, and return a warning if the FSM is shared or reused, or "".
 
     Args:
-        is_restored: a snapshot has taken the place of the state that it had.
+        is_restored: Whether a snapshot has replaced the FSM's previous state.
     """
     fsm = _innermost(fsm)
     user = _users.setdefault(id(fsm), server)
     if user is not server and _has_state(fsm):
         return (
-            f"the state machine {_name(fsm)} is in use by the server {user.id!r}, too, and gets the commands of "
-            f"both: make one for each server"
+            f"the state machine {_name(fsm)} is also in use by server {user.id!r} and will receive the "
+            "commands of both servers. Create a separate instance for each server"
         )
     if _changed.get(id(fsm)) is fsm and not is_restored and _has_state(fsm):
         return (
-            f"the state machine {_name(fsm)} has the state of a server that has ended, and gets its commands again: "
-            f"make a new one for each start, as in Raft.open(..., fsm={type(fsm).__name__}(...))"
+            f"the state machine {_name(fsm)} still holds the state of a stopped server and will receive its "
+            "commands again. Create a new instance for each start, as in Raft.open(..., "
+            f"fsm={type(fsm).__name__}(...))"
         )
     return ""
 
 
 def end(fsm: FSM, server: User, is_changed: bool) -> None:
-    """``server`` has ended.
+    """Record that ``server`` has stopped using ``fsm``.
 
     Args:
-        is_changed: ``fsm`` has not the state any more with which it was made.
+        is_changed: Whether the server modified the FSM's state.
     """
     fsm = _innermost(fsm)
     if _users.get(id(fsm)) is server:
@@ -373,15 +400,16 @@ def end(fsm: FSM, server: User, is_changed: bool) -> None:
 
 
 def _innermost(fsm: FSM) -> FSM:
-    """The one with the state: a new ``Sessions`` may be around an old one."""
+    """Return the FSM that holds the state, because a new ``Sessions`` wrapper may contain a reused FSM."""
     inner = getattr(fsm, "fsm", None)
     return inner if isinstance(inner, FSM) else fsm
 
 
 def _has_state(fsm: FSM) -> bool:
-    """Whether it has attributes; without them it may serve several servers.
+    """Return whether the FSM has instance attributes. A stateless FSM can safely be shared.
 
-    Only where that matters: once somebody has looked at its ``__dict__``, Python 3.11 takes longer for each of them.
+    Call this only when needed: on Python 3.11, accessing ``__dict__`` slows down later attribute access on
+    the object.
     """
     return bool(vars(fsm)) if hasattr(fsm, "__dict__") else True
 
@@ -393,12 +421,12 @@ def _name(fsm: FSM) -> str:
 def contradictions(
     own_id: str, own_address: str, known: Configuration, first_members: Configuration | None
 ) -> list[str]:
-    """Everything that a start should warn of.
+    """Return warnings about settings that disagree with the stored configuration.
 
     Args:
-        own_address: where others reach this server, as its transport says.
-        known: the latest configuration in its log; empty if it has none yet.
-        first_members: the list that it was started with, or None.
+        own_address: The address at which peers reach this server, according to its transport.
+        known: The latest configuration in the log, or an empty one.
+        first_members: The initial configuration given at startup, or None.
     """
     if not known.servers:
         return []
@@ -412,30 +440,34 @@ def contradictions(
 
 
 def alone_beside(own_id: str, known: Configuration, first_members: Configuration) -> list[str]:
-    """What is wrong with a cluster of one that was started with a list of several, for as long as it is so."""
+    """Return a warning if a single-server cluster was started with an initial configuration that lists other
+    servers.
+    """
     others = [server for server in first_members.servers if known.find(server.id) is None]
     if not others:
         return []
     calls = ", ".join(call_to_move(server, server.address) for server in others)
     return [
-        f"{own_id!r} is a cluster by itself, as its directory says, and bootstrap= names {_ids(others)} as well: they "
-        f"get nothing of what is written here. Start them with empty directories, and call {calls} on the leader"
+        f"{own_id!r} is a single-server cluster according to its data directory, but bootstrap= also lists "
+        f"{_ids(others)}, to which nothing is replicated. Start them with empty data directories, and call "
+        f"{calls} on the leader"
     ]
 
 
 def call_to_move(server: Server, address: str) -> str:
-    """The call with which the leader takes ``address`` for that member's."""
+    """Return the text of the API call that sets the address of ``server`` to ``address``."""
     name = "add_voter" if server.suffrage is Suffrage.VOTER else "add_nonvoter"
     return f"{name}({server.id!r}, {address!r})"
 
 
 def looked_for_elsewhere(own: Server, address: str) -> str:
-    """What to tell a member that is reached at ``address``, and that others have elsewhere."""
+    """Return the warning for a server whose actual ``address`` differs from the one in the configuration."""
     return (
-        f"the cluster has {own.id!r} at {own.address!r}, and this server is reached at {address!r}: the others look "
-        f"for it in the wrong place. Unless that is done already, call {call_to_move(own, address)} on the leader. If "
-        f"another server runs at {own.address!r} with a copy of this directory, stop this one. If so many have moved "
-        f"that nobody can lead, recover_cluster gives the cluster its new addresses"
+        f"the cluster configuration has {own.id!r} at {own.address!r}, but this server's address is "
+        f"{address!r}, so its peers are using the wrong address. If you have not already done so, call "
+        f"{call_to_move(own, address)} on the leader. If another server is running at {own.address!r} with "
+        "a copy of this data directory, stop this one. If so many servers have moved that no leader can be "
+        "elected, recover_cluster gives the cluster its new addresses"
     )
 
 
@@ -448,20 +480,25 @@ def _other_members(own_id: str, known: Configuration, listed: Configuration) -> 
     found = []
     if strangers:
         calls = ", ".join(f"add_voter({server.id!r}, {server.address!r})" for server in strangers)
-        found.append(f"it names {_ids(strangers)}, and the cluster does not: call {calls} on the leader")
+        found.append(
+            f"it lists {_ids(strangers)}, which the cluster does not have: call {calls} on the leader"
+        )
     if unlisted:
-        found.append(f"the cluster has {_ids(unlisted)} as well: name them there, too, or call remove_server")
+        found.append(
+            f"it omits {_ids(unlisted)}, which the cluster has: add them to the list, or call remove_server"
+        )
     for old, new in moved:
-        if new.id != own_id:  # that is said already
+        if new.id != own_id:  # This server's own address has a separate warning.
             found.append(
-                f"it has {new.id!r} at {new.address!r}, and the cluster at {old.address!r}: call "
+                f"it has {new.id!r} at {new.address!r}, but the cluster has it at {old.address!r}: call "
                 f"{call_to_move(old, new.address)} on the leader if it has moved"
             )
     if not found:
         return []
     return [
-        f"bootstrap= is not what this directory says, which counts: {'; '.join(found)}. A server that is added begins "
-        f"with an empty directory. Where the members have changed since this server ran last, it learns of it now"
+        f"bootstrap= differs from the stored configuration, which takes precedence: {'; '.join(found)}. A "
+        "server that is added must start with an empty data directory. If the membership changed while "
+        "this server was down, it will receive the change from the leader"
     ]
 
 
