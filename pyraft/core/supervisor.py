@@ -79,7 +79,7 @@ class ServerThreads:
         for task in self._tasks:
             if not task.join(context.config.election_timeout * 2 + 5):
                 extra = {"stuck_thread": task.name}
-                context.log.error("thread %s does not end:\n%s", task.name, task.stack(), extra=extra)
+                context.log.error("thread %s did not exit:\n%s", task.name, task.stack(), extra=extra)
         return stuck
 
     def _guarded(self, name: str, run: Callable[[], None]) -> Callable[[], None]:

@@ -22,7 +22,7 @@ from weakref import WeakValueDictionary
 from ..._addresses import shown
 from ...configuration import Configuration, Server, Suffrage
 from ...fsm import FSM
-from ...transport.base import WrongServerError
+from ...transport.base import PossibleProtocolMismatchError, WrongServerError
 from .node_state import NodeState, RaftState
 
 LASTING = 5.0
@@ -30,27 +30,17 @@ LASTING = 5.0
 _SAY_SO_EVERY = 60.0
 # Seconds for which a response that revealed a wrong server or a foreign log stays relevant.
 _WORD_COUNTS = 10.0
-_OTHER_LANGUAGE = (
-    "WRONG_VERSION",
-    "TLS handshake",
-    "Tls handshake",
-    "Ssl handshake",
-    "HTTP/2",
-    "Socket closed",
-    "it closed the connection",
-    "where an answer should be",
-)
-"""What transports say where the other side speaks another protocol, or none with TLS."""
-_PLAIN = {
-    "Connection refused": "nobody listens there: its program does not run, and the end of its log says why",
-    "timed out before receiving SETTINGS frame": "its program is there and does not answer: it stands still, or gets "
-    "no processor time",
-    "certificate has expired": "its certificate has ended, or the clock here is wrong: put a new one there, which is "
-    "taken without a restart",
-    "certificate is not yet valid": "its certificate is not valid yet: the clock here is wrong, or that of whoever "
-    "made the certificate",
+# The following texts come from gRPC and OpenSSL. gRPC reports all of these conditions with the same status code.
+_PROTOCOL_MISMATCH_TEXTS = ("WRONG_VERSION", "Tls handshake", "Ssl handshake", "HTTP/2", "Socket closed")
+_ADVICE_BY_TEXT = {
+    "timed out before receiving SETTINGS frame": (
+        "The process accepts connections but does not respond; check whether it is paused or short of CPU time"
+    ),
+    "certificate has expired": (
+        "Replace the peer's certificate, which is reloaded without a restart, or correct this server's clock"
+    ),
+    "certificate is not yet valid": "Check the clocks of this server and of the certificate's issuer",
 }
-"""What is in the words of every transport, and what it means."""
 _LONGEST = 1000  # The maximum number of characters kept from an error message.
 _NOTES_EVERY = 24 * 60 * 60.0
 _REMOVED = "if it was removed intentionally, shut it down permanently; otherwise "
@@ -131,7 +121,7 @@ class Problems:
         if lately and not is_stranger:
             # Connections to a wrong server are closed. Do not let the resulting errors hide the cause.
             return
-        why = in_plain_words(str(error) or repr(error), peer.id, peer.address)
+        why = in_plain_words(error, peer.id, peer.address)
         self._missing[peer.id, tried] = Missing(peer, since, why, now if is_stranger else None)
 
     def reached(self, peer_id: str, tried: str = "") -> None:
@@ -327,15 +317,33 @@ class Problems:
                 self._warn(text)
 
 
-def in_plain_words(error: str, id: str, address: str) -> str:
-    """Why that peer did not answer, out of a transport's text."""
-    why = error.partition(f" to {id} at {address}: ")[2] or error  # transports name both first
-    plain = next((plain for sign, plain in _PLAIN.items() if sign in why), None)
-    if plain is not None:
-        return plain
-    if any(sign in why for sign in _OTHER_LANGUAGE):
-        why += " (perhaps it uses another transport, or one side only has TLS)"
-    return _one_line(why)
+def in_plain_words(error: BaseException | str, id: str, address: str) -> str:
+    """Return the reason why a request to a peer failed, followed by advice if the cause is recognized.
+
+    Args:
+        error: The transport's exception, or only its message if it occurred on another server.
+    """
+    causes = [] if isinstance(error, str) else _causes(error)
+    text = error if isinstance(error, str) else str(error) or repr(error)
+    reason = text.partition(f" to {id} at {address}: ")[2] or text  # The caller already names the peer.
+    if "Connection refused" in reason or any(isinstance(cause, ConnectionRefusedError) for cause in causes):
+        return f"connection refused. Check that {shown(id)} is running; if it exited, see the end of its log"
+    for external_text, advice in _ADVICE_BY_TEXT.items():
+        if external_text in reason:
+            return f"{_one_line(reason)}. {advice}"
+    if any(isinstance(cause, PossibleProtocolMismatchError) for cause in causes) or any(
+        external_text in reason for external_text in _PROTOCOL_MISMATCH_TEXTS
+    ):
+        return f"{_one_line(reason)} (perhaps it uses another transport, or only one side uses TLS)"
+    return _one_line(reason)
+
+
+def _causes(error: BaseException) -> list[BaseException]:
+    """Return ``error`` and the chain of its explicit causes."""
+    chain = [error]
+    while (cause := chain[-1].__cause__) is not None and cause not in chain:
+        chain.append(cause)
+    return chain
 
 
 def _one_line(text: str) -> str:
