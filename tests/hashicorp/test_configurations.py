@@ -248,7 +248,7 @@ def test_103_a_change_can_be_bound_to_the_configuration_it_was_decided_upon():
 
 
 def test_104_a_change_is_checked_by_what_it_makes():
-    with pytest.raises(ConfigError, match=r"add_nonvoter\('x', 'x:1'\) would make.*at least one voter"):
+    with pytest.raises(ConfigError, match=r"add_nonvoter\('x', 'x:1'\) would result in.*at least one voter"):
         next_configuration(NOBODY, 1, MembershipChange(Change.ADD_NONVOTER, "x", "x:1"))
 
 

@@ -181,7 +181,9 @@ def test_fix_E8_what_is_committed_is_never_cut_off(committed):
     node = server("11111", term=2)
     node.state.commit_index = committed
 
-    with pytest.raises(CorruptStoreError, match=f"replace entry 3, but we committed up to {committed}"):
+    with pytest.raises(
+        CorruptStoreError, match=f"overwrite entry 3, but this server has committed up to {committed}"
+    ):
         on_append_entries(node, append_request(3, prev=(2, 1), logs=entries("33", first=3)))
 
     assert terms(node.state.log) == "11111"

@@ -142,7 +142,7 @@ def test_a_leader_of_another_cluster_neither_leads_nor_deposes_while_ours_is_hea
         append_request(1, leader="s9"),
     ):
         refusal = on_append_entries(node, request)
-        assert isinstance(refusal, TransportError) and "given to two clusters" in str(refusal)
+        assert isinstance(refusal, TransportError) and "two clusters use the address" in str(refusal)
 
     assert (node.state.ballot.term, node.current_leader(), node.state.log.last.index) == (2, "s3", 1)
 
@@ -206,7 +206,7 @@ def test_a_leader_is_not_deposed_by_the_leader_of_another_cluster():
         term = s.raft.term
         stray = append_request(term + 40, leader="s9")
 
-        with pytest.raises(TransportError, match="given to two clusters"):
+        with pytest.raises(TransportError, match="two clusters use the address"):
             s.s3.sends(stray)
 
         assert (s.raft.leader_id, s.raft.term) == ("s1", term)
@@ -240,7 +240,9 @@ def test_another_clusters_leader_does_not_stop_a_server_that_has_a_snapshot(is_s
         else on_append_entries(node, append_request(9, (3, 9), leader="s9"))
     )
 
-    assert isinstance(answer, TransportError) and "leader is not known: was the address" in str(answer)
+    assert isinstance(answer, TransportError) and "(leader: unknown). Check whether two clusters" in str(
+        answer
+    )
     assert node.current_leader() is None
 
 

@@ -75,7 +75,7 @@ def test_a_log_that_contradicts_the_end_of_a_snapshot_is_met_with_alarm():
     # No leader can lack what is committed: one of the two servers was recovered by hand.
     node = compacted("1112", upto=4)
 
-    with pytest.raises(CorruptStoreError, match="went another way"):
+    with pytest.raises(CorruptStoreError, match="has diverged from it"):
         on_append_entries(node, append_request(3, prev=(3, 1), logs=entries("1113")[3:], commit=4))
 
 
@@ -87,7 +87,7 @@ def test_a_log_that_cannot_hold_the_end_of_a_snapshot_shows_it_before_it_gets_th
     # Terms never decrease along a log, so what has term 3 at entry 2 has not got term 2 at entry 4.
     node = compacted("1112", upto=4)
 
-    with pytest.raises(CorruptStoreError, match="went another way"):
+    with pytest.raises(CorruptStoreError, match="has diverged from it"):
         on_append_entries(
             node, append_request(3, prev=prev, logs=entries(drawn, first=prev[0] + 1), commit=4)
         )
@@ -178,7 +178,7 @@ def test_a_log_that_begins_behind_its_snapshot_is_refused():
     store = compacted("1111111", upto=5).state.log._store
 
     with pytest.raises(
-        CorruptStoreError, match="begins at entry 6, and the newest readable snapshot ends at 3"
+        CorruptStoreError, match="starts at entry 6, but the latest readable snapshot ends at entry 3"
     ):
         NodeLog(store, LogPosition(1, 3))
 

@@ -225,7 +225,7 @@ def text_for_outsider(
     names = ", ".join(shown(member.id) for member in there.servers)
     return (
         f"{shown(peer)} belongs to a cluster ({names}) that does not include {shown(own_id)}: call "
-        f"add_voter({own_id!r}, {own_address!r}) on its leader. If that cluster was bootstrapped with "
+        f"add_voter({own_id!r}, {own_address!r}) on its leader. If that cluster was created with "
         f"{_listed(there)} by mistake, stop it, move its data directories away, and restart it with this "
         f"server's initial configuration: {_listed(ours)}"
     )

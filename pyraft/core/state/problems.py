@@ -30,7 +30,7 @@ LASTING = 5.0
 _SAY_SO_EVERY = 60.0
 # Seconds for which a response that revealed a wrong server or a foreign log stays relevant.
 _WORD_COUNTS = 10.0
-# The following texts come from gRPC and OpenSSL. gRPC reports all of these conditions with the same status code.
+# These texts come from gRPC and OpenSSL. They must be matched because gRPC uses one status code for all of them.
 _PROTOCOL_MISMATCH_TEXTS = ("WRONG_VERSION", "Tls handshake", "Ssl handshake", "HTTP/2", "Socket closed")
 _ADVICE_BY_TEXT = {
     "timed out before receiving SETTINGS frame": (
@@ -326,8 +326,11 @@ def in_plain_words(error: BaseException | str, id: str, address: str) -> str:
     causes = [] if isinstance(error, str) else _causes(error)
     text = error if isinstance(error, str) else str(error) or repr(error)
     reason = text.partition(f" to {id} at {address}: ")[2] or text  # The caller already names the peer.
-    if "Connection refused" in reason or any(isinstance(cause, ConnectionRefusedError) for cause in causes):
-        return f"connection refused. Check that {shown(id)} is running; if it exited, see the end of its log"
+    check_running = f"Check that {shown(id)} is running; if it exited, see the end of its log"
+    if "Connection refused" in reason:  # The OS error. The text that gRPC wraps it in adds nothing.
+        return f"connection refused. {check_running}"
+    if any(isinstance(cause, ConnectionRefusedError) for cause in causes):
+        return f"{_one_line(reason)}. {check_running}"
     for external_text, advice in _ADVICE_BY_TEXT.items():
         if external_text in reason:
             return f"{_one_line(reason)}. {advice}"

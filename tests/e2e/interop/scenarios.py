@@ -54,7 +54,7 @@ def reads_need_a_leader_that_knows_of_them(cluster: Cluster) -> None:
         try:
             python.ask("read_index")
         except NotDoneError as error:
-            return "is it a Go server?" in str(error)
+            return "it may be a hashicorp/raft server" in str(error)
         return False
 
     eventually(is_refused, "a Go leader is no help")

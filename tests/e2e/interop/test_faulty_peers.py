@@ -10,7 +10,7 @@ from tests.e2e.interop.scenarios import MIB, forget_old_entries
 
 pytestmark = MARKS
 
-REFUSAL = "given to two clusters"
+REFUSAL = "two clusters use the address"
 
 
 @TRANSPORTS

@@ -139,8 +139,14 @@ def test_a_member_that_comes_back_with_another_clusters_disk_takes_nothing_and_l
     led_by(servers).apply(b"after").result(PATIENCE)
     assert b"after" not in state.applied and len(state.applied) == 40
     stranger = servers.open_ones.pop(away)
-    eventually(lambda: says(led_by(servers), f"the log of {away!r}", "is not the log of this"), "it says so")
-    eventually(lambda: says(stranger, "are not one log", "data directory away"), "so does that one")
+    eventually(
+        lambda: says(led_by(servers), f"the log of {away!r}", "does not match the log of this cluster"),
+        "it says so",
+    )
+    eventually(
+        lambda: says(stranger, "does not match the log of this server", "data directory away"),
+        "so does that one",
+    )
 
     stranger.shutdown().result(PATIENCE)
     servers.open(away, "new disk", bootstrap=MEMBERS)

@@ -68,8 +68,14 @@ def test_nobody_begins_until_all_have_one_list(site, caplog, other, says):
     site.start("n2", other)
     site.start("n1", WHERE)
     site.start("n3", WHERE)
-    eventually(lambda: said(caplog, "'n2' was started with other first members", says), "n1 or n3 says it")
-    eventually(lambda: said(caplog, "' was started with other first members", says, "id=n2"), "n2 says it")
+    eventually(
+        lambda: said(caplog, "'n2' was started with a different initial configuration", says),
+        "n1 or n3 says it",
+    )
+    eventually(
+        lambda: said(caplog, "' was started with a different initial configuration", says, "id=n2"),
+        "n2 says it",
+    )
     assert site.begun() == []
 
     site.stop("n2")
@@ -83,7 +89,9 @@ def test_who_asked_with_another_list_and_went_holds_up_nobody(site, caplog):
     two = {id: WHERE[id] for id in ("n1", "n2")}
     site.start("n1", two)
     site.start("n3", WHERE)
-    eventually(lambda: said(caplog, "'n3' was started with other", "id=n1"), "n1 has heard of the other list")
+    eventually(
+        lambda: said(caplog, "'n3' was started with a different", "id=n1"), "n1 has heard of the other list"
+    )
     site.stop("n3")
     site.start("n2", two)
     assert site.works() == ["n1", "n2"]

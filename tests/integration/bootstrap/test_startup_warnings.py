@@ -34,7 +34,7 @@ def test_a_server_that_was_tried_alone_gets_the_list_of_three(tried_alone, caplo
     wrong = []
     run(tried_alone, bootstrap=ALL, then=lambda raft: wrong.extend(raft.status().problems))
     (problem,) = wrong
-    assert "bootstrap= names 'n2', 'n3' as well: they get nothing of what is written here" in problem
+    assert "bootstrap= also lists 'n2', 'n3', to which nothing is replicated" in problem
     (said,) = warnings(caplog, "bootstrap=")
     assert "add_voter('n2', 'n2:1'), add_voter('n3', 'n3:1') on the leader" in said
 
@@ -43,14 +43,17 @@ def test_the_list_has_a_member_at_another_address(tried_alone, caplog):
     run(tried_alone, then=lambda raft: raft.add_nonvoter("n2", "n2:1").result(PATIENCE))
     run(tried_alone, bootstrap={"n1": "n1:1", "n2": "n2.new:1"})
     (said,) = warnings(caplog, "bootstrap=")
-    assert "it has 'n2' at 'n2.new:1', and the cluster at 'n2:1': call add_nonvoter('n2', 'n2.new:1')" in said
+    assert (
+        "it has 'n2' at 'n2.new:1', but the cluster has it at 'n2:1': call add_nonvoter('n2', 'n2.new:1')"
+        in said
+    )
 
 
 def test_a_server_starts_at_another_address(tried_alone, caplog):
     """Or a copy of its directory does, on another machine."""
     run(tried_alone, address="n1.new:1")
-    (said,) = warnings(caplog, "the cluster has 'n1' at 'n1:1'")
-    assert "reached at 'n1.new:1'" in said
+    (said,) = warnings(caplog, "the cluster configuration has 'n1' at 'n1:1'")
+    assert "this server's address is 'n1.new:1'" in said
     assert "call add_voter('n1', 'n1.new:1')" in said
 
 

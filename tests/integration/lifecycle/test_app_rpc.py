@@ -72,10 +72,10 @@ def test_who_has_no_answer_says_why(cluster):
         ask(follower, id)
     assert not isinstance(failed.value, NotDeliveredError)  # it was heard
     leader.answer_with(lambda request: "text")
-    with pytest.raises(TransportError, match="str and not bytes"):
+    with pytest.raises(TransportError, match="must return bytes, got str"):
         ask(follower, id)
     leader.answer_with(lambda request: bytes(MAX_QUESTION_BYTES + 1))
-    with pytest.raises(TransportError, match="may have 16777216"):
+    with pytest.raises(TransportError, match="the limit is 16777216"):
         ask(follower, id)
     leader.answer_with(None)
     with pytest.raises(NotDeliveredError, match="answer_with"):
@@ -98,7 +98,7 @@ def test_a_question_ends_at_its_deadline_and_only_so_many_are_under_way(cluster)
     assert inside.acquire(timeout=PATIENCE)
     waiting = [follower.ask(id, b"%d" % number, PATIENCE) for number in range(32)]
     try:
-        with pytest.raises(NotDeliveredError, match="32 questions"):
+        with pytest.raises(NotDeliveredError, match="32 application requests"):
             ask(follower, id)
         leader.verify_leader().result(PATIENCE)  # raft's own calls find room
     finally:
@@ -161,7 +161,7 @@ def test_a_program_that_does_not_answer_holds_the_end_up_no_longer_than_the_grac
         waiting = raft.ask("n1", b"?", PATIENCE)
         assert inside.wait(PATIENCE)
         stopped = raft.shutdown(timeout=0.2)
-        with pytest.raises(TimeoutError, match="still answers a question"):
+        with pytest.raises(TimeoutError, match="request handler is still running"):
             stopped.result(PATIENCE)
         assert isinstance(waiting.exception(PATIENCE), TransportError)
         gate.set()
@@ -174,7 +174,7 @@ def test_a_transport_of_the_users_own_goes_on_working_without_questions():
     with Cluster(("n1",)) as cluster:
         cluster._transports["n1"] = Plain(cluster._network, cluster.members["n1"].address)
         cluster.start().write()
-        with pytest.raises(UnsupportedProtocolError, match="Plain does not carry questions"):
+        with pytest.raises(UnsupportedProtocolError, match="Plain does not support application requests"):
             ask(cluster.leader().raft, "n1")
 
 

@@ -78,7 +78,9 @@ def test_a_server_that_is_opened_again_wants_a_new_state_machine(start, warned, 
     assert warned() == []
     with start(wrap(old)):
         (said,) = warned()
-        assert re.search(r"Counter at 0x.* gets its commands again: make a new one .*fsm=Counter\(", said)
+        assert re.search(
+            r"Counter at 0x.* will receive its commands again\. Create a new instance .*fsm=Counter\(", said
+        )
     with start(wrap(Counter())) as raft:
         assert add_five(raft) == 10
     assert warned() == []
@@ -122,8 +124,8 @@ def test_two_servers_want_two_state_machines(start, warned):
         assert warned() == []
         with start(fsm, "n2"):
             (said,) = warned()
-            assert "is in use by the server 'n1', too" in said
-            assert "make one for each server" in said
+            assert "is also in use by server 'n1'" in said
+            assert "Create a separate instance for each server" in said
 
 
 def test_a_state_machine_without_a_state_may_serve_several(start, warned):

@@ -152,10 +152,10 @@ def test_a_second_server_does_not_get_the_transport_of_the_first_which_goes_on(m
     first.start()
 
     with pytest.raises(
-        ConfigError, match=f"transport at {address} is in use by the server n1: make one for each"
+        ConfigError, match=f"transport at {address} is already in use by server n1. Create a separate"
     ):
         not_started("n2", transport)
-    with pytest.raises(ConfigError, match="in use by the server n1"):
+    with pytest.raises(ConfigError, match="in use by server n1"):
         Raft.open(str(tmp_path), id="n2", fsm=Recorder(), transport=transport)
 
     vote = RequestVoteRequest(RpcHeader("n3", "n3.test:1"), 1, 0, 0)
@@ -193,7 +193,11 @@ def test_waiting_for_a_leader_that_cannot_come_says_who_is_needed():
         cluster.start("n1")
         with pytest.raises(TimeoutError) as ran_out:
             cluster.members["n1"].raft.wait_for_leader(timeout=0.05)
-        for words in ("n1 knows no leader after 0.05 s", "majority of n1, n2, n3", "reach each other"):
+        for words in (
+            "n1 knows no leader after 0.05 s",
+            "quorum of the voters (n1, n2, n3)",
+            "reach each other",
+        ):
             assert words in str(ran_out.value)
 
         cluster.start()
@@ -283,7 +287,7 @@ def test_a_full_queue_makes_apply_wait_for_its_timeout_and_no_longer():
     assert type(error) is EnqueueTimeoutError
     assert isinstance(error, NotAppliedError)
     assert isinstance(error, TimeoutError)
-    for words in ("2 commands", "0.05 s", "Try again later", "max_proposals"):
+    for words in ("2 commands", "0.05 s", "Retry later", "max_proposals"):
         assert words in str(error)
     stuck.finish()
 
@@ -552,7 +556,7 @@ IN_A_CHILD = """
 import asyncio, logging, os, sys, time
 logging.basicConfig(level=logging.ERROR)
 from pyraft import Config, ForkedProcessError, Raft, RaftError, WouldDeadlockError
-from tests.integration.clusters import Gated, eventually
+from tests.support.clusters import Gated, eventually
 {imports}
 
 directory = sys.argv[1]

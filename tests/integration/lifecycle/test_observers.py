@@ -174,7 +174,7 @@ def test_a_filter_that_raises_harms_nobody(caplog, fails):
         s.s2.sends(append_request(2, leader="s2"))
 
         assert good.get(PATIENCE) == LeaderObservation("s2", "s2")
-    assert "an observer's filter failed" in caplog.text
+    assert "an observer's filter raised an exception" in caplog.text
 
 
 def test_an_observer_sees_what_happens_from_its_registration_until_its_end():

@@ -412,7 +412,7 @@ def test_an_end_that_is_cut_short_releases_the_stores_and_tells_whoever_waits():
     error = error_of(raft.shutdown())
 
     assert type(error) is NodeFailedError
-    assert "OverflowError('timeout value is too large') cut its end short" in str(error)
+    assert "OverflowError('timeout value is too large') interrupted its shutdown" in str(error)
     assert raft.wait_stopped(timeout=0)
     assert store.in_use_by is None
 
@@ -545,7 +545,7 @@ def test_a_callback_that_never_returns_fails_the_shutdown_and_others_are_told(ho
 SCRIPT = """
 import sys, time
 from pyraft import Config, FSM, Raft
-from tests.integration.clusters import Cluster, Gated, Recorder, config
+from tests.support.clusters import Cluster, Gated, Recorder, config
 from pathlib import Path
 
 kind, ending, directory = sys.argv[1:]
@@ -625,7 +625,12 @@ def test_a_transport_that_raises_a_surprise_stops_the_leader_loudly_and_the_othe
         failure = leader.raft.failure
         assert type(failure) is NodeFailedError
         assert failure.__cause__ is surprise
-        for words in (f"pyraft-{leader.id}-", repr(surprise), "this is a bug", "traceback is in the log"):
+        for words in (
+            f"pyraft-{leader.id}-",
+            repr(surprise),
+            "This is a bug",
+            "see the log for the traceback",
+        ):
             assert words in str(failure)
         assert "Traceback" in caplog.text
         assert leader.raft.state is RaftState.SHUTDOWN

@@ -138,7 +138,7 @@ def test_a_function_that_does_not_return_is_named(server, monkeypatch, caplog):
     try:
         with caplog.at_level(logging.WARNING, "pyraft"):
             held_up = raft.read(endless)
-            eventually(lambda: "endless, given to read(), has been running for" in caplog.text, "it is said")
+            eventually(lambda: "endless passed to read() has been running for" in caplog.text, "it is said")
         late = raft.read(endless, timeout=0.05)
         assert isinstance(late.exception(PATIENCE), ReadTimeoutError)
         with pytest.raises(ShutdownTimeoutError, match=r"still in a function given to read\(\)"):

@@ -56,7 +56,7 @@ def test_a_new_server_that_speaks_another_language_is_not_just_called_silent(lea
         other.join("n4")
         text = reason(leader.add_voter("n4", transport.local_address))
 
-    assert "another transport, or one side only has TLS" in text
+    assert "another transport, or only one side uses TLS" in text
 
 
 def test_a_nonvoter_that_does_not_run_yet_may_be_added_all_the_same():

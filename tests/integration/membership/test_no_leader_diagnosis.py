@@ -34,7 +34,9 @@ def test_two_of_three_new_servers_name_the_address_of_the_third_and_what_came_of
         missing = cluster.members["n3"]
         cluster.start("n1", "n2")
         for id in ("n1", "n2"):
-            eventually_reads(cluster.members[id], f"n3 at {missing.address} is missing", "disk was empty")
+            eventually_reads(
+                cluster.members[id], f"n3 ({missing.address}) has been unreachable", "disk was empty"
+            )
 
         cluster.start()
         cluster.members["n1"].raft.wait_for_leader(PATIENCE)
@@ -45,7 +47,7 @@ def test_a_slip_in_an_address_is_in_the_reason(tmp_path):
     with Cluster(["n1"], root=tmp_path, over_tcp=True) as cluster:
         cluster.members["n2"] = Member("n2", "no-such-host.invalid:7000")
         cluster.start("n1")
-        eventually_reads(cluster.members["n1"], "n2 at no-such-host.invalid:7000")
+        eventually_reads(cluster.members["n1"], "n2 (no-such-host.invalid:7000)")
 
 
 def test_a_server_that_the_cluster_does_not_know_reads_that_add_voter_is_missing(tmp_path):
@@ -56,7 +58,10 @@ def test_a_server_that_the_cluster_does_not_know_reads_that_add_voter_is_missing
         cluster.start("n4")
 
         eventually_reads(
-            fourth, f"call add_voter('n4', '{fourth.address}')", "a cluster of n1, n2, n3", "no member"
+            fourth,
+            f"call add_voter('n4', '{fourth.address}')",
+            "a cluster (n1, n2, n3)",
+            "does not include n4",
         )
         cluster.change(lambda raft: raft.add_voter("n4", fourth.address, timeout=PATIENCE))
         fourth.raft.wait_for_leader(PATIENCE)
@@ -73,7 +78,7 @@ def test_a_server_that_was_removed_while_it_was_down_reads_that_it_is_no_member(
 
         cluster.start(gone.id)
 
-        eventually_reads(gone, f"call add_voter({gone.id!r}", "is no member of it")
+        eventually_reads(gone, f"call add_voter({gone.id!r}", f"does not include {gone.id}")
 
 
 @pytest.mark.parametrize("role", ["voter", "non-voter"])
@@ -88,7 +93,7 @@ def test_who_is_left_of_a_majority_that_has_gone_names_the_others(role):
         cluster.stop(*(member.id for member in others))
 
         for other in others:
-            eventually_reads(left, f"{other.id} at {other.address} is missing")
+            eventually_reads(left, f"{other.id} ({other.address}) has been unreachable")
 
 
 def test_a_leader_names_the_follower_that_is_missing_and_nothing_once_it_is_back():

@@ -494,7 +494,7 @@ def test_how_far_the_log_must_reach_is_compared_as_in_elections(tmp_path, last, 
     transport = InmemTransport(InmemNetwork(), "n1:1")
     snapshots.create(1, 20, 3, Configuration.of_voters({"n1": "n1:1"}), 1, transport).close()
 
-    with pytest.raises(CorruptStoreError, match="the state between") if is_lost else nullcontext():
+    with pytest.raises(CorruptStoreError, match="the entries in between") if is_lost else nullcontext():
         check_reaches(snapshots, None, LogPosition(*last), InmemStore())
 
 
@@ -842,7 +842,7 @@ def test_of_survivors_that_were_recovered_with_different_logs_one_stops_and_is_c
         cluster.start("n3")
 
         failure = eventually(lambda: cluster.members["n3"].raft.failure, "n3 stops, and says why")
-        assert "recovered by hand" in str(failure)
+        assert "recovered manually" in str(failure)
         assert "move its data directory away" in str(failure)
         assert leader.raft.status().peers["n3"].match <= 10
         assert cluster.members["n3"].fsm.applied == [

@@ -38,9 +38,11 @@ def test_status_names_the_certificate_that_has_ended_and_then_the_clock(tmp_path
         server.start()
     try:
         # All have to be there for the first start, so that nobody leads yet.
-        eventually(lambda: f"n3 at 127.0.0.1:{ports[2]} is missing" in status(), "it names the member")
-        eventually(lambda: "its certificate has ended" in status(), "it says why")
-        assert "a new one there" in status()
+        eventually(
+            lambda: f"n3 (127.0.0.1:{ports[2]}) has been unreachable" in status(), "it names the member"
+        )
+        eventually(lambda: "certificate has expired" in status(), "it says why")
+        assert "Replace the peer's certificate" in status()
         sign(tmp_path, "n3.pem", days=2)  # and nobody is restarted
         eventually(lambda: "the clock of n3 is 2 hours behind the others'" in status(), "it is back")
         # n3 itself names whom it misses until its next connection to each.

@@ -206,7 +206,7 @@ def test_who_waits_to_be_taken_in_says_for_whom_and_why(tmp_path):
             answer = ask(server, method, "/v1/keys/a?timeout=0.1", b"1")
             assert answer.status == 503
             assert answer.json["error"].startswith(start)
-            assert "it knows no cluster: --members begins one" in answer.json["error"]
+            assert "this server has no cluster configuration: --members begins one" in answer.json["error"]
 
 
 def test_members_are_changed_from_any_member(tmp_path):

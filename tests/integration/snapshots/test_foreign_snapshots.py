@@ -34,7 +34,9 @@ def test_another_clusters_snapshots_do_not_take_the_place_of_the_state(tmp_path,
     (tmp_path / "ours" / "snapshots").rename(tmp_path / "right")
     (tmp_path / "others" / "snapshots").rename(tmp_path / "ours" / "snapshots")
 
-    with pytest.raises(CorruptStoreError, match=r"not of one cluster.*Nothing was changed: bring the right"):
+    with pytest.raises(
+        CorruptStoreError, match=r"different clusters.*Nothing was changed; restore the correct"
+    ):
         start(tmp_path / "ours", Recorder())
 
     (tmp_path / "ours" / "snapshots").rename(tmp_path / "wrong")

@@ -203,10 +203,10 @@ def test_a_nearly_full_disk_is_a_warning_once_until_there_is_room_again(tmp_path
         eventually(lambda: said("nearly full"), "it is said")
         runtime.free = 5_500_000  # not yet enough to call it over
         runtime.free = 50_000_000
-        eventually(lambda: said("has room again"), "that, too")
+        eventually(lambda: said("has enough space again"), "that, too")
 
     assert said("nearly full") == ["WARNING"]
-    assert said("has room again") == ["INFO"]
+    assert said("has enough space again") == ["INFO"]
 
 
 def _with(runtime, cluster, member, transport):

@@ -421,7 +421,9 @@ def test_a_server_whose_newest_snapshot_is_not_even_listed_does_not_go_back_to_t
         cluster.stop("n1")
         damage(tmp_path, newest.id, "meta.json")
 
-        with pytest.raises(CorruptStoreError, match="was known to be committed"):
+        with pytest.raises(
+            CorruptStoreError, match="was committed, so a snapshot or part of the log is lost"
+        ):
             cluster.start()
 
 
@@ -679,7 +681,7 @@ def test_open_with_a_snapshot_store_of_the_users_keeps_none_of_its_own(tmp_path)
         raft.wait_for_leader(PATIENCE)
         assert raft.apply(b"x").result(PATIENCE) == 4
 
-    with pytest.raises(CorruptStoreError, match="the state between is lost"):
+    with pytest.raises(CorruptStoreError, match="the entries in between are lost"):
         open_alone(tmp_path / "n1", snapshot_store=InmemSnapshotStore())
 
 

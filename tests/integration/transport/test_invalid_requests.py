@@ -85,13 +85,13 @@ def test_a_term_beyond_all_bounds_is_believed_by_nobody(cluster, stranger, keeps
     header = RpcHeader("n9", "10.0.0.9:7000")
 
     for request in requests(header, 2**63)[:3]:
-        with pytest.raises(TransportError, match="beyond all bounds"):
+        with pytest.raises(TransportError, match="the term is out of range"):
             stranger.call(peer, request, 30)
     for offer in (
         InstallSnapshotRequest(header, 2**63, 10, 9, Configuration((Server("n9", "a:1"),)), 1, 5),
         InstallSnapshotRequest(header, 99, 10, 100, Configuration((Server("n9", "a:1"),)), 1, 5),
     ):
-        with pytest.raises(TransportError, match="this request is damaged"):
+        with pytest.raises(TransportError, match="corrupt request"):
             stranger.install_snapshot(peer, offer, BytesIO(b"12345"), 30, lambda: False)
 
 
@@ -127,7 +127,7 @@ def test_a_leader_of_another_cluster_is_refused_with_the_reason(cluster, strange
     last = server.raft.last_index
 
     for _ in range(2):
-        with pytest.raises(TransportError, match="was the address of n1 given to two clusters"):
+        with pytest.raises(TransportError, match="two clusters use the address of n1"):
             stranger.call(peer, requests(header, 99)[0], 30)
     assert server.raft.last_index == last
 

@@ -85,5 +85,5 @@ def test_it_follows_again_after_a_restart(monkeypatch):
 def test_it_takes_its_cluster_for_another_where_the_snapshot_gets_parts_of_both_counts(monkeypatch):
     monkeypatch.setattr(RunningChecksum, "_generation", property(lambda _: 0, lambda *_: None), raising=False)
 
-    with pytest.raises(Violation, match="are not one log"):
+    with pytest.raises(Violation, match="does not match the log of"):
         tell_the_story(monkeypatch)

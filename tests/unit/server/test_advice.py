@@ -24,7 +24,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
             [
                 "`pyraft members add n1 d:1`",
                 "`pyraft recover` gives",
-                "--members is not what",
+                "--members differs from the stored configuration",
                 "`pyraft members add n4 e:1`",
                 "use `pyraft members remove`",
             ],
@@ -32,7 +32,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
         (contradictions("w", "x:1", OLD, None), ["`pyraft members move w x:1`"]),
         (
             [text_for_outsider("n 1", "a:1", KNOWN, {"n2": Standing(2, 5, KNOWN)})],
-            ["`pyraft members add 'n 1' a:1`", "with n1=a:1,n2=b:1,n3=c:1,"],
+            ["`pyraft members add 'n 1' a:1`", "with n1=a:1,n2=b:1,n3=c:1 by mistake"],
         ),
         (
             server(configuration=Configuration()).problems.tell(),
@@ -40,11 +40,14 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
         ),
         (
             server(configuration=Configuration.of_voters({"s1": "old:1"})).problems.tell(),
-            ["the others look for it in the wrong place", "`pyraft members add s1 s1`"],
+            ["its peers are using the wrong address", "`pyraft members add s1 s1`"],
         ),
         (
             server(configuration=Configuration.of_voters({"s2": "s2:1"})).problems.tell(),
-            ["which has s2: if it was removed on purpose, stop it for good; else `pyraft members add s1 s1`"],
+            [
+                "(s2): if it was removed intentionally, shut it down permanently; "
+                "otherwise `pyraft members add s1 s1`"
+            ],
         ),
         (["it began with {'n1': 'a:1', '$(id)': 'b:1'}"], ["with 'n1=a:1,$(id)=b:1'"]),
         (["Call remove_server('n1') first"], ["`pyraft members remove n1` first"]),

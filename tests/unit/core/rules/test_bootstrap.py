@@ -32,9 +32,12 @@ def but(**changed):
         (but(n2="b.new:1"), "'n2' is at 'b.new:1' there and at 'b:1' here"),
         (
             but(n1="localhost:1"),
-            "'n1' is at 'localhost:1' there and at '127.0.0.1:1' here (one machine perhaps",
+            "'n1' is at 'localhost:1' there and at '127.0.0.1:1' here (both are loopback addresses",
         ),
-        (but(n1="[::1]:1"), "'n1' is at '[::1]:1' there and at '127.0.0.1:1' here (one machine perhaps"),
+        (
+            but(n1="[::1]:1"),
+            "'n1' is at '[::1]:1' there and at '127.0.0.1:1' here (both are loopback addresses",
+        ),
         (
             Configuration((*OURS.servers[:2], Server("n3", "c:1", Suffrage.NONVOTER))),
             "'n3' is a nonvoter there and a voter here",

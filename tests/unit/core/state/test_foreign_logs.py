@@ -28,7 +28,7 @@ def test_a_leader_that_has_another_term_where_we_have_committed_is_told_that_its
     for request in (append_request(4, (4, 4)), append_request(4, (2, 1), entries("44", first=3))):
         answer, why = node.foreign_logs.answer(request)
         assert answer.foreign and not answer.success
-        assert why == "" or "copy of this one that went on by itself" in why
+        assert why == "" or "diverged copy of this one" in why
 
     assert terms(node.state.log) == "112233"
 

@@ -85,7 +85,7 @@ def test_ends_that_contradict_each_other_are_a_damaged_store(first, last):
     store.first_index = lambda: first
     store.last_index = lambda: last
 
-    with pytest.raises(CorruptStoreError, match=f"first entry is {first} and its last {last}"):
+    with pytest.raises(CorruptStoreError, match=f"first index {first} and last index {last}"):
         NodeLog(store)
 
 

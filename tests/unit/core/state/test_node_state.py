@@ -46,7 +46,7 @@ def test_a_damaged_record_is_read_or_refused_as_corrupt(record):
 
 @pytest.mark.parametrize("rest", [encode_ballot(Ballot(7, "s2"))[1:], b"", b"\xff" * 40], ids=len)
 def test_a_record_of_a_version_from_the_future_is_refused_whatever_it_looks_like(rest):
-    with pytest.raises(CorruptStoreError, match="version 5.* knows versions 1 to 4"):
+    with pytest.raises(CorruptStoreError, match="version 5.* supports versions 1 to 4"):
         load_ballot(with_record(b"\x05" + rest))
 
 
@@ -54,7 +54,7 @@ def test_a_record_that_cannot_be_read_is_a_storage_error():
     store = InmemStore()
     store.get = lambda key: 1 / 0
 
-    with pytest.raises(StorageError, match="could not read term and vote"):
+    with pytest.raises(StorageError, match="failed to read the term and vote"):
         load_ballot(store)
 
 
@@ -79,7 +79,7 @@ def test_a_ballot_that_cannot_be_stored_is_not_current():
     state = NodeState("s1", store, store)
     store.error = OSError("disk")
 
-    with pytest.raises(StorageError, match="could not save term 2"):
+    with pytest.raises(StorageError, match="failed to save term 2"):
         state.save_ballot(Ballot(2))
 
     assert state.ballot == Ballot()

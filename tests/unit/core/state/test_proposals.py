@@ -188,7 +188,7 @@ def test_every_waiter_gets_in_in_the_end():
 def test_a_wait_for_room_ends_after_its_timeout():
     proposals = full(3)
 
-    with pytest.raises(EnqueueTimeoutError, match="3 commands .* kept waiting for 0.001 s"):
+    with pytest.raises(EnqueueTimeoutError, match="stayed full for 0.001 s .3 commands"):
         proposals.put(command(), timeout=0.001)
 
 
@@ -252,7 +252,7 @@ def test_on_a_pyraft_thread_a_full_queue_is_refused_at_once():
     error = on_pyraft_thread(lambda: proposals.put(command()))
 
     assert isinstance(error, EnqueueTimeoutError)
-    assert "must not wait" in str(error)
+    assert "cannot block here" in str(error)
 
 
 def test_where_a_loop_is_running_a_full_queue_is_refused_at_once():

@@ -18,7 +18,7 @@ def test_what_agrees_or_is_not_known_is_none():
 
 def test_a_voter_that_the_list_lacks_is_named():
     (said,) = warned(listed=Configuration(KNOWN.servers[:2]))
-    assert "the cluster has 'n3' as well" in said
+    assert "it omits 'n3', which the cluster has" in said
 
 
 def test_servers_without_a_vote_need_not_be_in_the_list():
