@@ -220,7 +220,7 @@ LEADER = member("a", role="leader")
         (
             [LEADER, member("b"), member("c", False, error="Ask to c at c:7000: (111) Connection refused")],
             "ill",
-            "c at c:7000 does not answer: nobody listens there",
+            "c at c:7000 does not answer: connection refused",
         ),
         (
             [LEADER, member("b"), member("c", last_index=100)],
