@@ -141,7 +141,7 @@ def test_a_function_that_does_not_return_is_named(server, monkeypatch, caplog):
             eventually(lambda: "endless passed to read() has been running for" in caplog.text, "it is said")
         late = raft.read(endless, timeout=0.05)
         assert isinstance(late.exception(PATIENCE), ReadTimeoutError)
-        with pytest.raises(ShutdownTimeoutError, match=r"still in a function given to read\(\)"):
+        with pytest.raises(ShutdownTimeoutError, match=r"still in a function passed to read\(\)"):
             raft.shutdown(timeout=0.05).result(PATIENCE)
         assert isinstance(held_up.exception(PATIENCE), RaftShutdownError)
     finally:

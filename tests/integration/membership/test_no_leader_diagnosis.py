@@ -35,7 +35,9 @@ def test_two_of_three_new_servers_name_the_address_of_the_third_and_what_came_of
         cluster.start("n1", "n2")
         for id in ("n1", "n2"):
             eventually_reads(
-                cluster.members[id], f"n3 ({missing.address}) has been unreachable", "disk was empty"
+                cluster.members[id],
+                f"n3 ({missing.address}) has been unreachable",
+                "started with an empty disk",
             )
 
         cluster.start()

@@ -332,7 +332,7 @@ def test_a_clock_before_1970_stops_nothing(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("file", "text"),
-    [("state.bin", "may name members that are lost"), ("meta.json", "not the newest of its entry")],
+    [("state.bin", "may list members that no longer exist"), ("meta.json", "not the newest at its index")],
 )
 def test_a_damaged_snapshot_of_a_recovery_does_not_bring_the_lost_members_back(tmp_path, file, text):
     with recovered_at_an_old_snapshots_position(tmp_path) as cluster:

@@ -197,7 +197,7 @@ class Exiting(FSMSnapshot):
         (Closing, SnapshotFailedError, "the state went away"),
         (Exiting, SnapshotFailedError, "no more"),
         (sys.exit, SnapshotFailedError, "SystemExit"),
-        (lambda: "text", SnapshotFailedError, "returned str"),
+        (lambda: "text", SnapshotFailedError, "must return bytes or an FSMSnapshot, got str"),
     ],
 )
 def test_an_fsm_that_cannot_be_written_leaves_no_snapshot_and_goes_on(state, error, text):
@@ -263,7 +263,7 @@ def test_an_fsm_that_cannot_be_restored_does_not_start():
         cluster.stop("n1")
         cluster._make_fsm = Forgetful
 
-        with pytest.raises(FSMFailedError, match=r"what is this\?.*Nothing is lost: mend the FSM"):
+        with pytest.raises(FSMFailedError, match=r"what is this\?.*no data was lost\. Fix the FSM"):
             cluster.start()
 
 
@@ -287,7 +287,7 @@ def test_a_snapshot_that_the_fsm_refuses_is_passed_over_only_if_the_log_has_what
             raft.snapshot().result(PATIENCE)
 
     if not trailing:
-        with pytest.raises(FSMFailedError, match="colour.*Nothing is lost: mend the FSM"):
+        with pytest.raises(FSMFailedError, match=r"colour.*no data was lost\. Fix the FSM"):
             open_alone(tmp_path, config=settings, fsm=Dated())
         return
     fsm = Dated()
@@ -446,7 +446,7 @@ def test_a_server_whose_newest_snapshot_is_damaged_and_has_no_log_does_not_go_ba
     settings = dataclasses.replace(config(), local_id="n1")
     transport = InmemTransport(InmemNetwork(), "n1.test:1")
 
-    with pytest.raises(CorruptStoreError, match="snapshot and log together end at entry 50"):
+    with pytest.raises(CorruptStoreError, match="usable snapshot and log end at entry 50"):
         if how == "start":
             Raft(settings, Recorder(), store, store, snapshots, transport)
         else:

@@ -89,7 +89,7 @@ def test_who_has_heard_all_waits_for_nobody(caplog):
     node.spawn = lambda name, run: None
     waiting = Arrival(node, Configuration.of_voters({"s1": "s1", "s2": "s2"}))
     waiting._say_who_is_missing()
-    assert "waiting to hear from 1 more of s2" in caplog.text
+    assert "waiting for responses from 1 more server(s), s2" in caplog.text
     caplog.clear()
 
     waiting._heard["s2"] = Standing(0, 0)
