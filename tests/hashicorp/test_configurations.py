@@ -161,9 +161,9 @@ def test_100_only_a_voter_votes(id, votes):
     [
         ((), "at least one voter"),
         ((Server("b", "b:1", NONVOTER), Server("c", "c:1", STAGING)), "at least one voter"),
-        ((Server("", "a:1"),), "empty id"),
+        ((Server("", "a:1"),), "empty ID"),
         ((Server("a", ""),), "empty address"),
-        ((Server("a", "a:1"), Server("a", "b:1", NONVOTER)), "a stands twice"),
+        ((Server("a", "a:1"), Server("a", "b:1", NONVOTER)), "duplicate ID a "),
         ((Server("a", "a:1"), Server("b", "a:1", STAGING)), "same address a:1"),
     ],
 )

@@ -174,11 +174,11 @@ def test_a_wait_that_runs_out_changes_nothing_and_the_command_goes_on():
     fsm.inside.wait(PATIENCE)
 
     for wait in (future.result, future.exception):
-        with pytest.raises(TimeoutError, match=r"not done after 0.01 s; the operation itself goes on"):
+        with pytest.raises(TimeoutError, match=r"not done after 0.01 s; the operation is still in progress"):
             wait(timeout=0.01)
     assert concurrent.futures.wait([future], timeout=0.01).not_done == {future}
     assert future.cancel() is False
-    with pytest.raises(TimeoutError, match="n1 has applied 2 and not 3 after"):
+    with pytest.raises(TimeoutError, match=r"n1 did not apply index 3 within .*\(applied index: 2\)"):
         raft.wait_applied(3, timeout=0.01)
 
     fsm.gate.set()
@@ -194,7 +194,7 @@ def test_waiting_for_a_leader_that_cannot_come_says_who_is_needed():
         with pytest.raises(TimeoutError) as ran_out:
             cluster.members["n1"].raft.wait_for_leader(timeout=0.05)
         for words in (
-            "n1 knows no leader after 0.05 s",
+            "n1 has no known leader after 0.05 s",
             "quorum of the voters (n1, n2, n3)",
             "reach each other",
         ):
@@ -246,7 +246,7 @@ def test_a_timeout_that_is_no_number_is_refused_on_the_callers_thread(timeout):
 
     for call in TIMED_CALLS.values():
         with pytest.raises(
-            ConfigError, match=f"timeout={timeout!r} is not a number of seconds.* None for no limit"
+            ConfigError, match=f"timeout must be a number of seconds.* None for no limit, got {timeout!r}"
         ):
             call(raft, timeout)
 

@@ -190,7 +190,7 @@ def test_an_observer_sees_what_happens_from_its_registration_until_its_end():
         s.s2.sends(append_request(4, leader="s2"))
 
         assert list(observer) == []
-        with pytest.raises(RaftError, match="not registered any more"):
+        with pytest.raises(RaftError, match="no longer registered"):
             observer.get(0)
         s.raft.register_observer(observer)
         s.s3.sends(append_request(5, leader="s3"))
@@ -198,16 +198,16 @@ def test_an_observer_sees_what_happens_from_its_registration_until_its_end():
 
 
 def test_what_is_no_observer_and_what_has_no_room_is_refused():
-    with stage() as s, pytest.raises(ConfigError, match=r"make one with pyraft.Observer\(\)"):
+    with stage() as s, pytest.raises(ConfigError, match=r"must be a pyraft\.Observer"):
         s.raft.register_observer(lambda seen: None)
     for capacity in (0, -1, "1", True):
-        with pytest.raises(ConfigError, match="use at least 1"):
+        with pytest.raises(ConfigError, match="must be an integer of at least 1"):
             Observer(capacity=capacity)
     with pytest.raises(RaftError, match=r"pass it to Raft.register_observer\(\) first"):
         Observer().get(0)
     with stage() as s:
         observer = watching(s.raft, LeaderObservation)
-        with pytest.raises(TimeoutError, match="nothing was observed within 0 s"):
+        with pytest.raises(TimeoutError, match="no observation arrived within 0 s"):
             observer.get(0)
 
 

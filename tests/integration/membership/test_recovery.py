@@ -167,9 +167,9 @@ def test_empty_stores_are_refused_because_it_is_probably_the_wrong_directory(tmp
     [
         ([], "need at least one voter"),
         ([Server("n1", "a:1", Suffrage.NONVOTER)], "need at least one voter"),
-        ([Server("n1", "a:1"), Server("n1", "b:1")], "n1 stands twice"),
+        ([Server("n1", "a:1"), Server("n1", "b:1")], "duplicate ID n1"),
         ([Server("n1", "a:1"), Server("n2", "a:1")], "same address a:1"),
-        ([Server("", "a:1")], "empty id"),
+        ([Server("", "a:1")], "empty ID"),
     ],
 )
 def test_members_that_cannot_work_are_refused_and_nothing_has_changed(servers, reason):
@@ -251,7 +251,7 @@ def test_a_store_that_keeps_no_snapshot_leaves_the_log_as_it_is():
         member.snapshots = DiscardSnapshotStore()
         last = member.store.last_index()
 
-        with pytest.raises(StorageError, match="did not keep the snapshot, so the log stays"):
+        with pytest.raises(StorageError, match="did not keep the snapshot, so the log was left unchanged"):
             recover(member, Configuration.of_voters({"n1": member.address}))
 
         assert member.store.last_index() == last
@@ -274,7 +274,7 @@ def test_a_store_in_which_an_old_snapshot_comes_first_leaves_the_log_as_it_is(tm
         cluster.stop("n1")
         last = member.store.last_index()
 
-        with pytest.raises(StorageError, match="snapshot .* comes before it.*the log stays as it was"):
+        with pytest.raises(StorageError, match="lists snapshot .* before the new.*log was left unchanged"):
             recover(member, Configuration.of_voters({"n1": member.address}))
 
         assert member.store.last_index() == last
@@ -885,16 +885,16 @@ def test_a_list_of_servers_says_who_votes(tmp_path):
 
 
 BAD_FOR_BOTH = [
-    ("", "cannot be read as JSON"),
-    ("[", "cannot be read as JSON"),
-    ("not json", "cannot be read as JSON"),
-    ("null", "not a list"),
-    ("{}", "not a list"),
-    ('"n1"', "not a list"),
+    ("", "failed to read .* as JSON"),
+    ("[", "failed to read .* as JSON"),
+    ("not json", "failed to read .* as JSON"),
+    ("null", "expected a list"),
+    ("{}", "expected a list"),
+    ('"n1"', "expected a list"),
     ("[]", "need at least one voter"),
-    ("[1]", "not a list of addresses|is no server"),
-    ("[null]", "not a list of addresses|is no server"),
-    ("[[]]", "not a list of addresses|is no server"),
+    ("[1]", "expected a list of addresses|expected a server"),
+    ("[null]", "expected a list of addresses|expected a server"),
+    ("[[]]", "expected a list of addresses|expected a server"),
 ]
 
 
@@ -912,18 +912,18 @@ def test_a_file_that_is_something_else_is_refused_by_name(tmp_path, read, conten
 @pytest.mark.parametrize(
     ("members", "reason"),
     [
-        ([{"id": "n1", "address": "a:1"}, {"id": "n1", "address": "b:1"}], "n1 stands twice"),
+        ([{"id": "n1", "address": "a:1"}, {"id": "n1", "address": "b:1"}], "duplicate ID n1"),
         ([{"id": "n1", "address": "a:1"}, {"id": "n2", "address": "a:1"}], "same address a:1"),
         ([{"id": "n1", "address": "a:1", "non_voter": True}], "need at least one voter"),
-        ([{"id": "n1"}], 'is no server: write {"id"'),
-        ([{"address": "a:1"}], "is no server"),
-        ([{"id": "n1", "address": "a:1", "nonvoter": True}], "is no server"),
-        ([{"id": 1, "address": "a:1"}], "id=1 of .* is not a str"),
-        ([{"id": "n1", "address": None}], "address=None of .* is not a str"),
-        ([{"id": "n1", "address": "a:1", "non_voter": "yes"}], "non_voter='yes' of .* is not a bool"),
-        ([{"id": "", "address": "a:1"}], "empty id"),
+        ([{"id": "n1"}], 'expected a server such as {"id"'),
+        ([{"address": "a:1"}], "expected a server"),
+        ([{"id": "n1", "address": "a:1", "nonvoter": True}], "expected a server"),
+        ([{"id": 1, "address": "a:1"}], "id must be a str, got 1 in"),
+        ([{"id": "n1", "address": None}], "address must be a str, got None in"),
+        ([{"id": "n1", "address": "a:1", "non_voter": "yes"}], "non_voter must be a bool, got 'yes' in"),
+        ([{"id": "", "address": "a:1"}], "empty ID"),
         ([{"id": "n1", "address": ""}], "empty address"),
-        (["a:1"], "is no server"),
+        (["a:1"], "expected a server"),
     ],
 )
 def test_a_list_of_servers_that_cannot_work_is_refused_with_its_reason(tmp_path, members, reason):
@@ -938,9 +938,9 @@ def test_a_list_of_servers_that_cannot_work_is_refused_with_its_reason(tmp_path,
 @pytest.mark.parametrize(
     ("addresses", "reason"),
     [
-        (["a:1", "a:1"], "a:1 stands twice"),
-        ([""], "empty id"),
-        ([{"id": "n1", "address": "a"}], "not a list of addr"),
+        (["a:1", "a:1"], "duplicate ID a:1"),
+        ([""], "empty ID"),
+        ([{"id": "n1", "address": "a"}], "expected a list of addr"),
     ],
 )
 def test_a_list_of_addresses_that_cannot_work_is_refused_with_its_reason(tmp_path, addresses, reason):
@@ -950,13 +950,13 @@ def test_a_list_of_addresses_that_cannot_work_is_refused_with_its_reason(tmp_pat
 
 @pytest.mark.parametrize("read", [read_peers_json, read_config_json])
 def test_a_file_that_is_not_there_is_refused_by_name(tmp_path, read):
-    with pytest.raises(ConfigError, match="nowhere.json cannot be read"):
+    with pytest.raises(ConfigError, match="failed to read .*nowhere.json"):
         read(tmp_path / "nowhere.json")
-    with pytest.raises(ConfigError, match="cannot be read"):
+    with pytest.raises(ConfigError, match="failed to read"):
         read(tmp_path)
     path = tmp_path / "binary.json"
     path.write_bytes(b"\xff\xfe\x00[")
-    with pytest.raises(ConfigError, match=r"binary.json cannot be read as JSON"):
+    with pytest.raises(ConfigError, match=r"failed to read .*binary.json as JSON"):
         read(path)
 
 

@@ -186,7 +186,7 @@ def test_an_address_with_a_slip_in_it_is_called_as_it_was_given(tmp_path):
 
 
 def test_nobody_asks_for_long_at_a_host_that_cannot_be(tmp_path):
-    with pytest.raises(ConfigError, match="'db..example' is no host"):
+    with pytest.raises(ConfigError, match="'db..example' is not a valid host name"):
         member(tmp_path, "n1", "db..example:7000", 7000)
 
 
