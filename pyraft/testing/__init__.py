@@ -1,4 +1,4 @@
-"""For users' own tests: a simulator, and checks for stores, transports and state machines."""
+"""Testing tools: a deterministic simulator, and conformance checks for stores, transports and state machines."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""``python -m pyraft.testing run | replay | shrink``: the simulator for many seeds, or for one.
+"""Run, replay and shrink deterministic simulations of a Raft cluster.
 
-Exit codes: 0 = everything held, 1 = something did not, 2 = the arguments make no sense.
+Exit codes: 0 if all checks passed, 1 if a check failed, and 2 if the arguments are invalid.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Do what the command line says; the exit code."""
+    """Run the command-line interface and return the exit code."""
     parser = _Parser(
         prog="python -m pyraft.testing", description=__doc__.split("\n", 1)[0] if __doc__ else ""
     )
@@ -52,29 +52,48 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _add_run(commands: argparse._SubParsersAction[_Parser]) -> None:
-    parser = commands.add_parser("run", help="run many seeds and judge them")
+    parser = commands.add_parser("run", help="run and check a batch of seeds")
     parser.set_defaults(act=_run)
-    seeds = parser.add_argument_group("which seeds, and how long")
-    seeds.add_argument("--seeds", type=_seed_range, default=(0, 100), metavar="FIRST:END", help="(0:100)")
-    seeds.add_argument("--forever", action="store_true", help="count seeds upward from FIRST until stopped")
+    seeds = parser.add_argument_group("seeds and time limits")
     seeds.add_argument(
-        "--jobs", type=_count, default=usable_cpus(), help="how many processes (one for each CPU)"
+        "--seeds",
+        type=_seed_range,
+        default=(0, 100),
+        metavar="FIRST:END",
+        help="seed range, excluding END (default: 0:100)",
     )
-    seeds.add_argument("--budget", type=_seconds, metavar="SECONDS", help="begin no seed after this time ...")
-    seeds.add_argument("--at-least", type=_count, default=0, metavar="K", help="... once K seeds have begun")
+    seeds.add_argument("--forever", action="store_true", help="run seeds upward from FIRST until stopped")
+    seeds.add_argument(
+        "--jobs", type=_count, default=usable_cpus(), help="number of worker processes (default: one per CPU)"
+    )
+    seeds.add_argument(
+        "--budget", type=_seconds, metavar="SECONDS", help="start no new seed after this many real seconds"
+    )
+    seeds.add_argument(
+        "--at-least", type=_count, default=0, metavar="K", help="ignore --budget until K seeds have started"
+    )
     seeds.add_argument(
         "--check-determinism",
         type=_count,
         default=0,
         metavar="N",
-        help="run every N-th seed twice, and compare",
+        help="run every Nth seed twice and compare the digests",
     )
-    seeds.add_argument("--fail-fast", action="store_true", help="begin nothing more after a failure")
-    seeds.add_argument("--hang-after", type=_seconds, default=900.0, metavar="SECONDS", help="per seed (900)")
+    seeds.add_argument("--fail-fast", action="store_true", help="start no new seed after a failure")
+    seeds.add_argument(
+        "--hang-after",
+        type=_seconds,
+        default=900.0,
+        metavar="SECONDS",
+        help="fail a seed that runs longer than this (default: 900)",
+    )
     files = parser.add_argument_group("files")
-    files.add_argument("--keep", type=Path, metavar="DIR", help="write scenarios that fail to this folder")
+    files.add_argument("--keep", type=Path, metavar="DIR", help="write failing scenarios to this directory")
     files.add_argument(
-        "--resume", type=Path, metavar="FILE", help="go on where the run with this file stopped"
+        "--resume",
+        type=Path,
+        metavar="FILE",
+        help="save progress to this file, and resume from it if it exists",
     )
     add_options(parser)
 
@@ -84,9 +103,9 @@ def _run(given: argparse.Namespace) -> int:
     load_fsm(options.fsm)
     first, end = given.seeds
     if given.jobs < 1:
-        raise ConfigError("--jobs 0: at least one process is needed")
+        raise ConfigError("--jobs must be at least 1, got 0")
     if end is None and not given.forever:
-        raise ConfigError("--seeds without an end is for --forever: write FIRST:END")
+        raise ConfigError("--seeds must be FIRST:END unless --forever is given")
     plan = Plan(
         first=first,
         end=None if given.forever else end,
@@ -104,7 +123,8 @@ def _run(given: argparse.Namespace) -> int:
     before: dict[int, Any] = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
 
     def stop(number: int, frame: FrameType | None) -> None:
-        signal.signal(number, before[number])  # the second time it is meant seriously
+        # Restore the original handler, so that a second signal interrupts immediately.
+        signal.signal(number, before[number])
         campaign.stop()
 
     for number in before:
@@ -128,10 +148,10 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _add_replay(commands: argparse._SubParsersAction[_Parser]) -> None:
-    parser = commands.add_parser("replay", help="run one seed again, and tell what happens")
+    parser = commands.add_parser("replay", help="rerun one seed or scenario and print its events")
     parser.set_defaults(act=_replay)
     _add_what(parser)
-    parser.add_argument("--messages", action="store_true", help="tell of messages and disk writes too")
+    parser.add_argument("--messages", action="store_true", help="also print messages and disk writes")
     parser.add_argument("--until-step", type=_count, metavar="N", help="stop at step N")
 
 
@@ -144,45 +164,55 @@ def _replay(given: argparse.Namespace) -> int:
 
 
 def _add_shrink(commands: argparse._SubParsersAction[_Parser]) -> None:
-    parser = commands.add_parser("shrink", help="make a run that fails as small as it can be")
+    parser = commands.add_parser("shrink", help="minimize a failing scenario")
     parser.set_defaults(act=_shrink)
     _add_what(parser)
-    parser.add_argument("--limit", type=_seconds, default=300.0, metavar="SECONDS", help="real ones (300)")
     parser.add_argument(
-        "--out", type=Path, metavar="FILE", help="where the scenario goes (seed-N-small.json)"
+        "--limit",
+        type=_seconds,
+        default=300.0,
+        metavar="SECONDS",
+        help="time limit in real seconds (default: 300)",
     )
-    parser.add_argument("--rows", type=_count, default=90, help="the longest diagram (90)")
+    parser.add_argument(
+        "--out", type=Path, metavar="FILE", help="output file for the scenario (default: seed-N-small.json)"
+    )
+    parser.add_argument(
+        "--rows", type=_count, default=90, help="maximum number of rows in the diagram (default: 90)"
+    )
 
 
 def _shrink(given: argparse.Namespace) -> int:
     scenario = _given_scenario(given)
     path: Path = given.out or Path(f"seed-{scenario.seed}-small.json")
     if not path.absolute().parent.is_dir():
-        raise ConfigError(f"{path} cannot be written: there is no folder {path.absolute().parent}")
+        raise ConfigError(f"cannot write {path}: directory {path.absolute().parent} does not exist")
     shrunk = shrink(scenario, seconds=given.limit, tell=lambda line: print(line, flush=True))
     shrunk.scenario.save(path)
     for line in story(shrunk.scenario, most_rows=given.rows):
         print(line)
-    print(f"the scenario is in {path}: python -m pyraft.testing replay {path} --messages")
+    print(f"saved the scenario to {path}. To replay it: python -m pyraft.testing replay {path} --messages")
     return 1
 
 
 def _add_what(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "file", nargs="?", type=Path, help="a scenario, as `run --keep` and `shrink` write it"
+        "file", nargs="?", type=Path, help="a scenario file written by `run --keep` or `shrink`"
     )
-    parser.add_argument("--seed", type=int, help="the seed, if there is no file")
+    parser.add_argument("--seed", type=int, help="the seed to run, instead of a file")
     add_options(parser)
 
 
 def _given_scenario(given: argparse.Namespace) -> Scenario:
     options = read_options(given)
     if (given.file is None) == (given.seed is None):
-        raise ConfigError("what shall run? Give --seed, or a file with a scenario")
+        raise ConfigError("specify either --seed or a scenario file, but not both")
     if given.seed is not None:
         scenario = options.scenario(given.seed)
     elif options != Options():
-        raise ConfigError(f"the file says everything: leave out{options.words()}")
+        raise ConfigError(
+            f"a scenario file cannot be combined with scenario options; remove{options.words()}"
+        )
     else:
         scenario = load_scenario(given.file)
     load_fsm(scenario.fsm)
@@ -190,7 +220,7 @@ def _given_scenario(given: argparse.Namespace) -> Scenario:
 
 
 def known_situations() -> list[str]:
-    """The situations that a long run must reach."""
+    """Return the situations that a long run is expected to reach."""
     return [*SITUATIONS, *WINDOWS]
 
 
@@ -199,15 +229,15 @@ def _seed_range(text: str) -> tuple[int, int | None]:
     try:
         seeds = int(first or "0"), int(end) if end else None if colon else int(first) + 1
     except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{text!r} is not FIRST:END, two whole numbers") from error
+        raise argparse.ArgumentTypeError(f"expected FIRST:END with two integers, got {text!r}") from error
     if seeds[1] is not None and seeds[1] <= seeds[0]:
-        raise argparse.ArgumentTypeError(f"{text!r} holds no seed: FIRST must be below END")
+        raise argparse.ArgumentTypeError(f"FIRST must be less than END, got {text!r}")
     return seeds
 
 
 def _count(text: str) -> int:
     if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from 0")
+        raise argparse.ArgumentTypeError(f"expected a non-negative integer, got {text!r}")
     return int(text)
 
 
@@ -215,9 +245,9 @@ def _seconds(text: str) -> float:
     try:
         seconds = float(text)
     except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds") from error
+        raise argparse.ArgumentTypeError(f"expected a number of seconds, got {text!r}") from error
     if not 0 < seconds < float("inf"):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds above 0")
+        raise argparse.ArgumentTypeError(f"expected a positive number of seconds, got {text!r}")
     return seconds
 
 

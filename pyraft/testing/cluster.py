@@ -1,4 +1,6 @@
-"""A whole cluster in a simulation: for tests that read like stories.
+"""A simulated cluster for scenario tests.
+
+Example::
 
     cluster = SimCluster(servers=5, seed=7, fsm=MyFSM)
     leader = cluster.leader()
@@ -7,10 +9,10 @@
     cluster.crash("n2", power_loss=True)
     cluster.check()
 
-All seconds are virtual; the same seed gives the same run.
+All durations are in virtual seconds, and the same seed always produces the same run.
 
-The operations on servers and on the network are inherited from ``BaseCluster`` in harness/cluster.py.
-``Fault`` is defined here because it and ``SimCluster`` refer to each other.
+The server and network operations are inherited from ``BaseCluster`` in ``harness/cluster.py``. ``Fault`` is
+defined here because it and ``SimCluster`` refer to each other.
 """
 
 from __future__ import annotations
@@ -49,27 +51,30 @@ from .sim.server import SimServer as SimServer
 from .sim.threads import one_cpu
 from .sim_kv import KvFsm
 
-_CALM = 3.0  # virtual seconds in which clients go on after the faults have ended
+_CALM = 3.0  # virtual seconds for which clients continue after the faults are healed
 
 
 class SimCluster(BaseCluster):
-    """Servers that run the real library on a simulated runtime, network and disk.
+    """A cluster that runs the real library on a simulated runtime, network and disks.
 
     Attributes:
-        servers: by id: "n1", "n2", ...
-        history: what the clients of ``client`` asked and were answered.
-        commands: the same of those with a ``draw_command``: the input is the command, the key None.
-        restores: the snapshots from outside that have replaced the state of a ``KvFsm``, or may have.
-        clients: those of ``client``, oldest first.
-        strikes: (number of the fault, number of the strike) of every strike that happened.
-        configuration: the members that the cluster was bootstrapped with.
-        limits: how much every server does at once.
-        make_fsm: makes a state machine of the servers' kind.
-        is_recovering: an operator is at work on the disks, so no server is started.
-        clients_wait: clients begin nothing meanwhile.
-        askers: threads of faults that ask for things; ``check`` waits for their ends.
-        refusal: what every state machine raises for a command, None = nothing.  Whoever sets it
-            does so before the first command and for good: servers apply commands again.
+        servers: The servers, keyed by ID: "n1", "n2" and so on.
+        checker: The invariant checker, which observes every step.
+        judge: Alias of ``checker``.
+        history: The operations of the ``KvFsm`` clients, with their results.
+        commands: The operations of the clients that use ``draw_command``. Each operation's input is the
+            command, and its key is None.
+        restores: The user restores that replaced, or may have replaced, the state of a ``KvFsm``.
+        clients: The clients started by ``client``, oldest first.
+        strikes: A (fault number, injection number) pair for every fault injection so far.
+        configuration: The configuration that the cluster was bootstrapped with.
+        limits: The batch and buffer limits of every server.
+        make_fsm: The factory for the servers' state machines.
+        is_recovering: Whether a manual recovery is modifying the disks, in which case no server is revived.
+        clients_wait: Whether clients currently skip their operations.
+        askers: The tasks that make API calls on behalf of faults. ``check`` waits for them to finish.
+        refusal: A function that returns the error every state machine raises for a command, or None. Set it
+            before the first command and do not change it, because servers reapply commands after a restart.
     """
 
     def __init__(
@@ -85,20 +90,23 @@ class SimCluster(BaseCluster):
         recorder: Recorder | None = None,
         limits: Limits | None = None,
     ) -> None:
-        """Start a cluster of ``servers`` voters.
+        """Start a cluster.
 
         Args:
-            seed: decides everything: the schedule, delays, timeouts, faults, and what clients do.
-            fsm: makes a state machine; called for every start of every server, and now and then by the judges.
-            config: the settings of every server.
-            faults: go on from now until ``stop_faults``; None = a calm network and perfect disks.
-            policy: which thread runs next; None = at random.
-            preempt_lines: the probability of a switch at every line of pyraft's code (slow).
-            recorder: writes down all that happens.
-            limits: how much every server does at once.
+            servers: The number of servers, all of which are voters.
+            seed: The seed that determines the schedule, delays, timeouts, faults and client operations.
+            fsm: The state machine class or factory. It is called for every server start, and occasionally by
+                the checkers.
+            config: The settings for every server.
+            faults: The faults to inject until ``stop_faults`` is called. By default, the network and the
+                disks are reliable.
+            policy: The scheduling policy. Defaults to ``RandomPolicy``.
+            preempt_lines: The probability of a thread switch at each line of pyraft's code. This is slow.
+            recorder: A recorder that traces the run.
+            limits: The batch and buffer limits of every server.
 
         Raises:
-            ConfigError: an argument is invalid.
+            ConfigError: If an argument is invalid.
         """
         check_cluster(servers, seed, fsm, config, policy, preempt_lines)
         _check_faults(faults)
@@ -117,15 +125,20 @@ class SimCluster(BaseCluster):
         draw_command: Callable[[Random], bytes | Log] | None = None,
         haste: float = 0.0,
     ) -> None:
-        """One more client of a ``KvFsm``: it asks ``rate`` times a second until ``stop_clients``.
+        """Start a client that submits commands until ``stop_clients`` is called.
 
         Args:
-            burst: each time it submits up to that many commands before it waits for an answer.
-            left_out: numbers of operations, from 1, that it does not send.
-            draw_command: makes its commands, bytes or a Log with extensions, for a state machine that
-                is no ``KvFsm``; what it was answered is in ``commands``.  By default the function of that
-                name that the cluster's ``fsm`` has, if it has one.
-            haste: the probability that it does not wait as long as an answer, or room in the queue, may take.
+            rate: The mean number of submissions per second.
+            keys: The number of distinct ``KvFsm`` keys that the client uses.
+            burst: The maximum number of commands to submit before waiting for a result.
+            left_out: The numbers of the operations to skip, counted from 1.
+            draw_command: A function that draws a command (bytes, or a ``Log`` with extensions) from a
+                ``random.Random``. Required for state machines other than ``KvFsm``. The results are recorded
+                in ``commands``. Defaults to the ``draw_command`` attribute of the cluster's ``fsm``, if any.
+            haste: The probability of using a timeout that may be too short for a result or for queue space.
+
+        Raises:
+            ConfigError: If an argument is invalid, or ``draw_command`` is required but missing.
         """
         check_rate(rate)
         check_count("keys", keys, 10)
@@ -133,17 +146,17 @@ class SimCluster(BaseCluster):
         check_probability("haste", haste)
         if not isinstance(left_out, Container):
             raise ConfigError(
-                f"left_out={left_out!r} is not a set of numbers of operations: use for example {{1, 2}}"
+                f"left_out must be a set of operation numbers such as {{1, 2}}, got {left_out!r}"
             )
         if draw_command is None:
             draw_command = getattr(self.make_fsm, "draw_command", None)
         if draw_command is not None:
-            check_callable("draw_command", draw_command, "a command, as bytes, drawn from a random.Random")
+            check_callable("draw_command", draw_command, "a command as bytes, given a random.Random")
         elif not all(isinstance(server.fsm, KvFsm | None) for server in self.servers.values()):
             raise ConfigError(
-                "a client of its own accord sends commands of a KvFsm, and these servers have another state "
-                "machine: pass draw_command=, a function that makes a command from a random.Random, or give its class "
-                "one of that name"
+                "the default client sends KvFsm commands, but this cluster uses another state machine. "
+                "Pass draw_command=, a function that draws a command from a random.Random, or define a "
+                "static method draw_command on the state machine's class"
             )
         self._check_open()
         name = f"c{len(self.clients) + 1}"
@@ -153,13 +166,14 @@ class SimCluster(BaseCluster):
             self.clients.append(CommandClient(self, name, rate, burst, left_out, haste, draw_command))
 
     def apply(self, command: bytes | Log, timeout: float = 30.0) -> Any:
-        """Have ``command`` applied by whoever leads, trying again while that is safe; its result.
+        """Apply ``command`` through the current leader and return the state machine's result.
 
-        A ``Log`` stands for its data and extensions.
+        The command is retried only if it is known not to have been applied. If ``command`` is a ``Log``, its
+        data and extensions are used.
 
         Raises:
-            TimeoutError: not within ``timeout``.
-            RaftError: the outcome is unknown.
+            TimeoutError: If there is no result within ``timeout`` virtual seconds.
+            RaftError: If the outcome is unknown.
         """
         check_command(command)
         check_seconds("timeout", timeout)
@@ -173,18 +187,18 @@ class SimCluster(BaseCluster):
                     raise outcome.error
                 return outcome.value
             self.run(_SLICE)
-        raise TimeoutError(f"no leader took the command within {timeout:g} s\n{self.describe()}")
+        raise TimeoutError(f"no leader accepted the command within {timeout:g} s\n{self.describe()}")
 
     def submit(self, server: SimServer | str, command: bytes | Log, timeout: float) -> Outcome:
-        """Call ``apply`` on a thread of ``server``'s process, as its own program would; wait for the end."""
+        """Submit ``command`` once on an application thread of ``server``, and wait for the outcome."""
         check_command(command)
         check_seconds("timeout", timeout)
         return submit_all(self, self._server(server), [command], Patience(timeout))[0]
 
-    # -- the end ---------------------------------------------------------------------------------
+    # -- final checks and cleanup ----------------------------------------------------------------
 
     def stop_faults(self) -> None:
-        """Mend everything: the network, the disks, clocks; let every server run that can."""
+        """Stop injecting faults, heal the network, disks and clocks, and restart the servers that are down."""
         self._faults_go_on = False
         for number, fault in enumerate(self._faults):
             fault.relent(self, self.scheduler.random(f"mend:{number}"))
@@ -199,20 +213,20 @@ class SimCluster(BaseCluster):
         self.revive_all()
 
     def stop_clients(self, timeout: float = 40.0) -> None:
-        """Let the clients finish what they are doing."""
+        """Stop the clients and wait for their in-flight operations to finish."""
         check_seconds("timeout", timeout)
         for client in self.clients:
             client.stop()
         self.run_until(lambda: all(client.task.ended for client in self.clients), timeout)
 
     def check(self, liveness: float = 60.0) -> None:
-        """End the faults and judge everything: progress, equal state, histories, a clean shutdown.
+        """Stop the faults, then verify liveness, state convergence, linearizability and clean shutdown.
 
         Args:
-            liveness: seconds within which the cluster must be whole again.
+            liveness: The virtual seconds within which the cluster must recover.
 
         Raises:
-            Violation: something does not hold; the text says what and how to see it again.
+            Violation: If an invariant is violated. The message describes the failure and gives the seed.
         """
         check_seconds("liveness", liveness)
         self._check_open()
@@ -235,33 +249,34 @@ class SimCluster(BaseCluster):
         end.check_rest()
         end.check_reads()
         limits = self.limits
-        self.use_limits(Limits())  # small ones cost time, and may
+        # Small limits legitimately increase latency, so measure it with the defaults.
+        self.use_limits(Limits())
         end.check_latency()
         self.use_limits(limits)
-        self.judge.futures.check_all()
+        self.checker.futures.check_all()
         self.check_history()
         end.check_half_done()
         end.check_equal_states(liveness)
         end.check_rest()
         end.check_survival()
-        end.check_equal_states(liveness)  # with those that were lost meanwhile
+        end.check_equal_states(liveness)  # includes the servers that the previous check took down
         end.check_waking()
         end.check_equal_states(liveness)
         end.check_offices()
         end.check_shutdown()
 
     def check_history(self) -> None:
-        """Check what the clients saw for linearizability.
+        """Check that the clients' history is linearizable.
 
-        Where too many outcomes of a key are unknown, as much of its beginning as can be decided.
+        If too many operations on a key have unknown outcomes, only the longest decidable prefix is checked.
 
         Raises:
-            Violation: no order explains it.
+            Violation: If the history is not linearizable.
         """
         check_histories(self.history, self.restores)
 
     def close(self) -> None:
-        """End every thread of the simulation; then nothing of it can be used.  Idempotent."""
+        """Stop all simulated threads. The cluster is unusable afterward. Calling this again has no effect."""
         self._end_threads()
         gc.collect()
 
@@ -288,73 +303,82 @@ class SimCluster(BaseCluster):
 
 
 class Fault(ABC):
-    """One kind of trouble."""
+    """Base class for a fault that the simulator repeatedly injects and heals."""
 
     name: ClassVar[str]
     goes_alone: ClassVar[bool] = False
-    """Whether its judges take it for the only one."""
+    """Whether the fault must be the only one in a run, because its checks assume that nothing else fails."""
 
     def __init__(self, every: float = 10.0, lasting: float = 3.0) -> None:
-        """``every``: mean seconds of peace; ``lasting``: mean seconds of trouble."""
+        """Configure the fault's timing.
+
+        Args:
+            every: The mean interval between healing the fault and injecting it again, in virtual seconds.
+            lasting: The mean duration of an injection, in virtual seconds.
+
+        Raises:
+            ConfigError: If either value is not a positive number.
+        """
         for what, seconds in (("every", every), ("lasting", lasting)):
             _check_seconds(f"{self.name}: {what}", seconds)
         self.every = every
         self.lasting = lasting
-        self.only: Sequence[int] | None = None  # the numbers of the strikes that happen; None = all
+        self.only: Sequence[int] | None = None  # numbers of the injections to perform; None means all
 
     def peace(self, rng: Random) -> float:
-        """Seconds until the next strike."""
+        """Draw the interval until the next injection, in seconds."""
         return rng.expovariate(1.0) * self.every
 
     def trouble(self, rng: Random) -> float:
-        """Seconds that one strike lasts."""
+        """Draw the duration of an injection, in seconds."""
         return rng.expovariate(1.0) * self.lasting
 
     def begin(self, cluster: SimCluster, rng: Random) -> None:  # noqa: B027  (optional)
-        """Called once: for what is there from the start."""
+        """Set up conditions that apply for the entire run. Called once, before the first injection."""
 
     @abstractmethod
     def strike(self, cluster: SimCluster, rng: Random) -> None:
-        """Begin the trouble."""
+        """Inject the fault."""
 
     @abstractmethod
     def relent(self, cluster: SimCluster, rng: Random) -> None:
-        """End it, if it is there."""
+        """Heal the fault. This may also be called while the fault is not active."""
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(every={self.every:.3g}, lasting={self.lasting:.3g})"
 
 
 def check_go_together(kinds: Sequence[type[Fault]]) -> None:
-    """Raise ConfigError if one of ``kinds`` goes alone, and there are others."""
+    """Raise ConfigError if a fault that must run alone is combined with others."""
     for kind in kinds:
         if kind.goes_alone and len(kinds) > 1:
             raise ConfigError(
-                f"the fault {kind.name!r} is judged as if nothing else went wrong: give it a run of its own"
+                f"fault {kind.name!r} cannot be combined with other faults, because its checks assume that "
+                "nothing else fails. Run it separately"
             )
 
 
 def _check_seconds(what: str, seconds: object) -> None:
     is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
     if not is_number or not 0 < seconds < inf:  # type: ignore[operator]
-        raise ConfigError(f"{what}={seconds!r} is not a number of seconds above 0")
+        raise ConfigError(f"{what} must be a positive number of seconds, got {seconds!r}")
 
 
 def _check_faults(faults: Any) -> None:
     if faults is not None and (isinstance(faults, str) or not isinstance(faults, Sequence)):
-        raise ConfigError(f"faults={faults!r} is not a list: use for example draw_faults(random.Random(7))")
+        raise ConfigError(f"faults must be a list such as draw_faults(random.Random(7)), got {faults!r}")
     for fault in faults or ():
         if not isinstance(fault, Fault):
             raise ConfigError(
-                f"{fault!r} is not a Fault: use instances of the classes in pyraft.testing.faults"
+                f"each fault must be an instance of a Fault class (see pyraft.testing.faults), got {fault!r}"
             )
     check_go_together([type(fault) for fault in faults or () if fault.only != ()])
 
 
 def let_loose(cluster: SimCluster, number: int, faults: Sequence[Fault], is_over: Callable[[], bool]) -> None:
-    """Let the fault of that number strike and relent on a thread of its own.
+    """Start a task that repeatedly injects and heals ``faults[number]``.
 
-    Its strikes keep their instants and what they draw whichever of them are left out.
+    Skipping an injection does not change the timing or the random draws of the others.
     """
     fault = faults[number]
     occurrence = sum(1 for other in faults[:number] if other.name == fault.name)
@@ -366,7 +390,7 @@ def let_loose(cluster: SimCluster, number: int, faults: Sequence[Fault], is_over
         for strike in itertools.count():
             rng = cluster.scheduler.random(f"{stream}:{strike}")
             due += fault.peace(rng)
-            late = due < cluster.now  # the strike before took longer than it was meant to
+            late = due < cluster.now  # the previous injection overran its duration
             cluster.scheduler.sleep(due - cluster.now)
             if is_over():
                 return

@@ -1,13 +1,15 @@
-"""One run of the simulator as a value: drawn from a seed, written to a file, run, cut down.
+"""Scenarios: descriptions of a simulator run that can be drawn from a seed, saved, run and shrunk.
+
+Example::
 
     result = run_scenario(draw_scenario(7))
-    print(result.failure or "holds")
+    print(result.failure or "passed")
 
-A scenario says everything that a run depends on besides the code: the same scenario gives the
-same run.  What a shrunk scenario leaves out (strikes of a fault, operations of a client, choices of
-the schedule) does not change what is drawn for the rest.
+A scenario contains everything that a run depends on except the code, so the same scenario always produces the
+same run. Removing fault injections, client operations or thread switches from a scenario does not change the
+random draws for the rest.
 
-Whatever a scenario has must be drawn, checked, read and written, so that all stays in this one file.
+A new scenario field must be drawn, validated, read and written, so all four are kept in this module.
 """
 
 from __future__ import annotations
@@ -51,25 +53,25 @@ _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 
 _VERSION = 1
 _MOST_SERVERS = 25
-_EPISODES = 0.25  # the probability that a seed has those, and no other fault
-_LONGEST_COMMAND = 1000  # bytes; more than any of a KvFsm's
+_EPISODES = 0.25  # the probability that a seed runs episodes instead of other faults
+_LONGEST_COMMAND = 1000  # bytes; longer than any KvFsm command
 
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
-"""Settings that are drawn for the commands of a ``KvFsm``, which are short."""
+"""The size limits whose drawn values assume the short commands of a ``KvFsm``."""
 
 KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *APART)}
-"""The kinds of faults by the names that scenarios use."""
+"""The fault classes, keyed by the names used in scenarios."""
 
 
 @dataclass(frozen=True)
 class FaultSpec:
-    """A fault of a scenario.
+    """The description of a fault in a scenario.
 
     Attributes:
-        kind: the name of a class in ``pyraft.testing.faults``.
-        every: mean virtual seconds of peace.
-        lasting: mean virtual seconds of trouble.
-        only: the numbers of the strikes that happen, from 0; None = all.
+        kind: The ``name`` of a fault class in ``pyraft.testing.faults``.
+        every: The mean interval between injections, in virtual seconds.
+        lasting: The mean duration of an injection, in virtual seconds.
+        only: The numbers of the injections to perform, counted from 0. None means all.
     """
 
     kind: str
@@ -79,13 +81,13 @@ class FaultSpec:
 
     def __post_init__(self) -> None:
         if self.kind not in KIND_OF:
-            raise ConfigError(f"there is no fault {self.kind!r}: there are {', '.join(KIND_OF)}")
+            raise ConfigError(f"unknown fault {self.kind!r}; the faults are {', '.join(KIND_OF)}")
         for name in ("every", "lasting"):
-            _check_number(f"fault {self.kind!r}: {name}", getattr(self, name), "seconds above 0")
+            _check_number(f"fault {self.kind!r}: {name}", getattr(self, name), "seconds")
         _check_only(f"fault {self.kind!r}", self.only)
 
     def make(self) -> Fault:
-        """The fault, fresh."""
+        """Create a new ``Fault`` from this description."""
         fault = KIND_OF[self.kind](self.every, self.lasting)
         fault.only = self.only
         return fault
@@ -93,14 +95,14 @@ class FaultSpec:
 
 @dataclass(frozen=True)
 class ClientSpec:
-    """A client of a scenario.
+    """The description of a client in a scenario.
 
     Attributes:
-        rate: operations per virtual second.
-        keys: how many keys it uses.
-        burst: most commands that it submits before it waits for an answer.
-        only: the numbers of the operations that it does, from 1; None = all.
-        haste: the probability that it does not wait as long as an answer, or room in the queue, may take.
+        rate: The mean number of operations per virtual second.
+        keys: The number of keys that the client uses.
+        burst: The maximum number of commands to submit before waiting for a result.
+        only: The numbers of the operations to perform, counted from 1. None means all.
+        haste: The probability of using a timeout that may be too short for a result or for queue space.
     """
 
     rate: float = 6.0
@@ -110,7 +112,7 @@ class ClientSpec:
     haste: float = 0.0
 
     def __post_init__(self) -> None:
-        _check_number("client: rate", self.rate, "operations a second, above 0")
+        _check_number("client: rate", self.rate, "operations per second")
         _check_count("client: keys", self.keys, 1, 1_000_000)
         _check_count("client: burst", self.burst, 1, 100_000)
         check_probability("client: haste", self.haste)
@@ -119,21 +121,21 @@ class ClientSpec:
 
 @dataclass(frozen=True)
 class Scenario:
-    """Everything that one run depends on.
+    """A complete description of one simulator run.
 
     Attributes:
-        seconds: virtual seconds under faults; the judgement at the end takes some more.
-        config: fields of ``Config`` that differ from their defaults.
-        limits: fields of ``Limits`` that differ from their defaults.
-        policy: a name in ``sim_policies.POLICIES``.
-        policy_parameters: what that policy takes.
-        preempt_lines: the probability of a switch at each line of the library's code.
-        calm: stretches of schedule decisions, [from, to), in which the current thread goes on.
-        fsm: ``module:Class`` of the state machine; empty = the simulator's own key-value store.
-        note: what it is about, for people.
+        seconds: The virtual seconds to run with faults. The final checks take additional time.
+        config: The ``Config`` fields that differ from their defaults.
+        limits: The ``Limits`` fields that differ from their defaults.
+        policy: The scheduling policy: "random", "sticky" or "priority".
+        policy_parameters: The keyword arguments for that policy.
+        preempt_lines: The probability of a thread switch at each line of pyraft's code.
+        calm: Half-open ranges of scheduling decisions in which the current thread is not preempted.
+        fsm: The state machine as ``module:Class``, or "" for ``KvFsm``.
+        note: A free-form description.
 
     Raises:
-        ConfigError: a value is invalid; the text says which.
+        ConfigError: If a value is invalid.
     """
 
     seed: int
@@ -152,14 +154,14 @@ class Scenario:
 
     def __post_init__(self) -> None:
         if not _is_count(self.seed):
-            raise ConfigError(f"seed={self.seed!r} is not a whole number")
+            raise ConfigError(f"seed must be an integer, got {self.seed!r}")
         _check_count("servers", self.servers, 1, _MOST_SERVERS)
-        _check_number("seconds", self.seconds, "virtual seconds above 0")
+        _check_number("seconds", self.seconds, "virtual seconds")
         check_probability("preempt_lines", self.preempt_lines)
         if not isinstance(self.fsm, str):
-            raise ConfigError(f"fsm={self.fsm!r} is not text such as 'module:Class'")
+            raise ConfigError(f"fsm must be a string such as 'module:Class', got {self.fsm!r}")
         if not isinstance(self.note, str):
-            raise ConfigError(f"note={self.note!r} is not text")
+            raise ConfigError(f"note must be a string, got {self.note!r}")
         for first, end in self.calm:
             _check_count("calm: from", first, 0, None)
             _check_count("calm: to", end, first, None)
@@ -168,23 +170,25 @@ class Scenario:
         self.make_policy()
 
     def make_config(self) -> Config:
-        """The settings of every server."""
+        """Create the ``Config`` for the servers."""
         known = {f.name for f in fields(Config)} - {"local_id"}
         for name in self.config:
             if name not in known:
-                raise ConfigError(f"config: there is no setting {name!r}")
+                raise ConfigError(f"config: unknown setting {name!r}")
         return Config(**self.config)
 
     def make_limits(self) -> Limits:
-        """How much every server does at once."""
+        """Create the batch and buffer limits for the servers."""
         for name, value in self.limits.items():
             if name not in Limits._fields:
-                raise ConfigError(f"limits: there is no {name!r}: there are {', '.join(Limits._fields)}")
+                raise ConfigError(
+                    f"limits: unknown limit {name!r}; the limits are {', '.join(Limits._fields)}"
+                )
             _check_count(f"limits: {name}", value, 0, None)
         return Limits(**self.limits)
 
     def make_faults(self) -> list[Fault]:
-        """The faults, fresh.  One that goes alone does not strike where others were put beside it."""
+        """Create the scenario's faults. A fault that must run alone is disabled if there are others."""
         faults = [spec.make() for spec in self.faults]
         for fault in faults:
             if fault.goes_alone and len(faults) > 1:
@@ -192,59 +196,61 @@ class Scenario:
         return faults
 
     def make_policy(self) -> Policy:
-        """The schedule's policy, fresh."""
+        """Create the scenario's scheduling policy."""
         kind = POLICIES.get(self.policy)
         if kind is None:
-            raise ConfigError(f"there is no policy {self.policy!r}: there are {', '.join(POLICIES)}")
+            raise ConfigError(f"unknown policy {self.policy!r}; the policies are {', '.join(POLICIES)}")
         try:
             policy = kind(**self.policy_parameters)
         except TypeError as error:
-            raise ConfigError(f"policy {self.policy!r} does not take {self.policy_parameters!r}") from error
+            raise ConfigError(
+                f"invalid parameters for policy {self.policy!r}: {self.policy_parameters!r}"
+            ) from error
         return CalmPolicy(policy, self.calm) if self.calm else policy
 
     def to_json(self) -> str:
-        """The scenario as text that ``from_json`` reads."""
+        """Serialize the scenario as JSON that ``from_json`` can read."""
         return json.dumps({"version": _VERSION, **asdict(self)}, indent=2)
 
     @classmethod
     def from_json(cls, text: str) -> Scenario:
-        """The scenario that ``to_json`` wrote.
+        """Parse a scenario that ``to_json`` wrote.
 
         Raises:
-            ConfigError: the text is none, or has another version.
+            ConfigError: If the text is not a valid scenario or has an unsupported version.
         """
         try:
             values = json.loads(text)
         except ValueError as error:
-            raise ConfigError(f"not a scenario: {error}") from error
+            raise ConfigError(f"scenario is not valid JSON: {error}") from error
         if not isinstance(values, dict) or values.pop("version", None) != _VERSION:
-            raise ConfigError(f"not a scenario of version {_VERSION}")
+            raise ConfigError(f"scenario must be a JSON object with version {_VERSION}")
         values["faults"] = _specs("faults", FaultSpec, values.get("faults", []))
         values["clients"] = _specs("clients", ClientSpec, values.get("clients", []))
         for name in ("config", "limits", "policy_parameters"):
             if not isinstance(values.setdefault(name, {}), dict):
-                raise ConfigError(f"{name} is not an object")
+                raise ConfigError(f"{name} must be a JSON object")
         try:
             values["calm"] = tuple((first, end) for first, end in values.get("calm", []))
         except (TypeError, ValueError) as error:
-            raise ConfigError("calm is not a list of pairs of numbers") from error
-        return _built(cls, "a scenario", values)
+            raise ConfigError("calm must be a list of pairs of numbers") from error
+        return _built(cls, "scenario", values)
 
     def save(self, path: str | Path) -> None:
-        """Write the scenario to a file that ``load_scenario`` reads."""
+        """Write the scenario to a file that ``load_scenario`` can read."""
         Path(path).write_text(self.to_json() + "\n", encoding="utf-8")
 
 
 def load_scenario(path: str | Path) -> Scenario:
-    """The scenario in a file.
+    """Load a scenario from a file.
 
     Raises:
-        ConfigError: it cannot be read, or holds no scenario.
+        ConfigError: If the file cannot be read or does not contain a valid scenario.
     """
     try:
         text = Path(path).read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path} cannot be read: {error}") from error
+        raise ConfigError(f"failed to read {path}: {error}") from error
     try:
         return Scenario.from_json(text)
     except ConfigError as error:
@@ -252,7 +258,7 @@ def load_scenario(path: str | Path) -> Scenario:
 
 
 def _draw_snapshots(rng: Random) -> dict[str, Any]:
-    """How often snapshots are taken, and what they leave of the log; never in a third of all runs."""
+    """Draw the snapshot frequency and log retention. A third of all runs keep the defaults."""
     if rng.random() < 0.33:
         return {}
     return {
@@ -263,17 +269,17 @@ def _draw_snapshots(rng: Random) -> dict[str, Any]:
 
 
 def _draw_log_size(rng: Random) -> dict[str, Any]:
-    """A bound of the log in bytes, which counts in steps of 64 KiB; in most runs more than there ever are."""
+    """Draw a byte limit for the log, which is measured in steps of 64 KiB. Most runs keep the default."""
     return {"snapshot_bytes": 1, "trailing_bytes": 0} if rng.random() < 0.25 else {}
 
 
 def _draw_message_size(rng: Random) -> dict[str, Any]:
-    """How many bytes one message takes; in most runs more than there ever are."""
+    """Draw a size limit for AppendEntries requests. Most runs keep the default, which they never reach."""
     return {"max_append_bytes": rng.choice([150, 600])} if rng.random() < 0.25 else {}
 
 
 def _draw_backlog(rng: Random) -> dict[str, Any]:
-    """How much may wait, for the leader or for its state machine; in most runs more than there ever is."""
+    """Draw limits for queued and uncommitted commands. Most runs keep the defaults, which they never reach."""
     if rng.random() < 0.75:
         return {}
     return {
@@ -285,7 +291,7 @@ def _draw_backlog(rng: Random) -> dict[str, Any]:
 
 
 def _draw_limits(rng: Random) -> dict[str, int]:
-    """How much servers do at once; in half of all runs as much as real ones, which is more than there ever is."""
+    """Draw small batch and buffer limits. Half of all runs keep the defaults, which they never reach."""
     if rng.random() < 0.5:
         return {}
     few = {
@@ -303,14 +309,19 @@ def _draw_limits(rng: Random) -> dict[str, int]:
 def draw_scenario(
     seed: int, servers: int | None = None, seconds: float = 30.0, episodes: float = _EPISODES
 ) -> Scenario:
-    """What the seed says: how many servers, their settings, faults, clients and the schedule's policy.
+    """Derive a scenario from a seed: the cluster size, settings, faults, clients and scheduling policy.
 
     Args:
-        servers: how many, whatever the seed says.
-        episodes: the probability that it has those in place of other faults.
+        seed: The seed to draw from.
+        servers: The number of servers. By default, the seed chooses 3 or 5.
+        seconds: The virtual seconds to run with faults.
+        episodes: The probability that the scenario runs episodes instead of other faults.
+
+    Raises:
+        ConfigError: If an argument is invalid.
     """
     if not _is_count(seed):
-        raise ConfigError(f"seed={seed!r} is not a whole number")
+        raise ConfigError(f"seed must be an integer, got {seed!r}")
     rng = Random(f"scenario/{seed}")
     drawn = rng.choice([3, 5])
     timeout = rng.choice([0.1, 0.3, 1.0])
@@ -330,10 +341,11 @@ def draw_scenario(
     lines = rng.choice([*[0.0] * 6, 0.03, 0.1])
     clients = [ClientSpec(rate=rng.choice([3.0, 6.0, 20.0]), keys=rng.choice([3, 10]))] * 3
     clients.append(ClientSpec(rate=rng.choice([0.5, 2.0]), burst=rng.choice([10, 100, 200])))
-    if lines:  # each line costs, so it does less
+    if lines:  # line preemption is slow, so reduce the load
         clients = [ClientSpec(rate=3.0, keys=3)] * 3
     haste = Random(f"scenario/{seed}/haste")
-    often = {False: [0.0, 0.0, 0.01, 0.05], True: [0.0, 0.3]}  # bursts are rare
+    # Bursts are rare, so bursting clients use short timeouts more often.
+    often = {False: [0.0, 0.0, 0.01, 0.05], True: [0.0, 0.3]}
     clients = [replace(client, haste=haste.choice(often[client.burst > 1])) for client in clients]
     policy = draw_policy(Random(f"scenario/{seed}/policy"))
     faults = draw_faults(Random(f"scenario/{seed}/faults"))
@@ -361,9 +373,10 @@ def draw_scenario(
 
 
 def _with_episodes(scenario: Scenario, probability: float) -> Scenario:
-    """``scenario``; with that probability it has episodes in place of its faults.
+    """Return ``scenario``, with its faults replaced by episodes with the given probability.
 
-    Timeouts are short then, so that many fit into the run, and so are logs, so that new members soon have them.
+    Episodes use short timeouts, so that many fit into a run, and short logs, so that new members catch up
+    quickly.
     """
     rng = Random(f"scenario/{scenario.seed}/episodes")
     if rng.random() >= probability:
@@ -390,17 +403,18 @@ def _with_episodes(scenario: Scenario, probability: float) -> Scenario:
 
 @dataclass
 class RunResult:
-    """What a run gave.
+    """The result of running a scenario.
 
     Attributes:
-        digest: of every decision of the run: equal runs have equal digests.
-        operations: how many operations the clients know the outcome of, or may yet have done.
-        coverage: situations that were reached, and how often.
-        failure: what did not hold, None if all did; its ``__notes__`` describe the moment.
-        events: the latest things that happened: (virtual time, thread, what, ...).
-        strikes: (number of the fault, number of the strike) of every strike that happened.
-        begun: for each client the number of the latest operation that it began.
-        history: what clients asked and were answered.
+        digest: A hash of all decisions in the run. Identical runs have identical digests.
+        operations: The number of operations in ``history``, including those with an unknown outcome.
+        coverage: The number of times that each situation was reached.
+        failure: The exception that ended the run, or None if it passed. Its ``__notes__`` describe the
+            cluster's state.
+        events: The most recent events, as (virtual time, thread, event, ...) tuples.
+        strikes: A (fault number, injection number) pair for every fault injection.
+        begun: For each client, the number of the last operation that it started.
+        history: The clients' operations and their results.
     """
 
     scenario: Scenario
@@ -417,13 +431,16 @@ class RunResult:
     history: list[Operation]
 
     @property
-    def promise(self) -> str:
-        """Which promise the failure broke; equal for failures of one kind, "" if there is none."""
+    def invariant(self) -> str:
+        """The ID of the violated invariant, a label for another kind of failure, or "" if the run passed.
+
+        Failures of the same kind have the same value.
+        """
         failure = self.failure
         if failure is None:
             return ""
         if isinstance(failure, Violation):
-            return failure.promise
+            return failure.invariant
         if isinstance(failure, SimulationError):
             cause = failure.__cause__
             return (
@@ -433,19 +450,24 @@ class RunResult:
             )
         return type(failure).__name__
 
+    @property
+    def promise(self) -> str:
+        """Alias of ``invariant``."""
+        return self.invariant
+
 
 def load_fsm(name: str) -> Callable[[], FSM]:
-    """What ``module:Class`` names; the simulator's own key-value store for "".
+    """Import the state machine factory named ``module:Class``, or return ``KvFsm`` for "".
 
     Raises:
-        ConfigError: there is no such thing, or it makes no state machine.
+        ConfigError: If the name cannot be imported or is not a state machine factory.
     """
     if not name:
         return KvFsm
     try:
         found: Callable[[], FSM] = resolve_name(name)
     except (ImportError, AttributeError, ValueError) as error:
-        raise ConfigError(f"fsm={name!r} cannot be loaded: {error}; write it as module:Class") from error
+        raise ConfigError(f"failed to load fsm {name!r}: {error}. Specify it as module:Class") from error
     check_fsm_factory(found)
     return found
 
@@ -453,18 +475,21 @@ def load_fsm(name: str) -> Callable[[], FSM]:
 def run_scenario(
     scenario: Scenario, fsm: Callable[[], FSM] | None = None, recorder: Recorder | None = None
 ) -> RunResult:
-    """Run a scenario to its end or its first failure; every thread of it is gone afterwards.
+    """Run a scenario to its end or its first failure, then stop all of its threads.
+
+    A failure is returned in ``RunResult.failure`` rather than raised.
 
     Args:
-        fsm: makes the state machines, instead of ``scenario.fsm``.  It understands the commands of
-            ``KvFsm``, or has a function ``draw_command(rng) -> bytes`` that makes others.
-        recorder: writes down all that happens.
+        scenario: The scenario to run.
+        fsm: A state machine factory that overrides ``scenario.fsm``. It must either accept ``KvFsm`` commands
+            or have a function ``draw_command(rng) -> bytes`` that generates its own.
+        recorder: A recorder that traces the run.
 
     Raises:
-        ConfigError: no state machine can be built.
+        ConfigError: If the state machine cannot be created.
     """
     result = _run(scenario, load_fsm(scenario.fsm) if fsm is None else fsm, recorder)
-    gc.collect()  # only now is the cluster garbage; earlier it would be looked through twice
+    gc.collect()  # Collect only now that the cluster is unreachable; collecting earlier would scan it twice.
     return result
 
 
@@ -497,7 +522,7 @@ def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) 
         virtual_seconds=scheduler.time,
         real_seconds=cluster.real_seconds,
         operations=len(cluster.history),
-        coverage=dict(cluster.judge.coverage),
+        coverage=dict(cluster.checker.coverage),
         failure=failure,
         events=list(scheduler.events),
         strikes=list(cluster.strikes),
@@ -518,7 +543,7 @@ class _AllBut(Container[int]):
 
 def _specs(what: str, kind: type[Any], listed: Any) -> tuple[Any, ...]:
     if not isinstance(listed, list) or not all(isinstance(one, dict) for one in listed):
-        raise ConfigError(f"{what} is not a list of objects")
+        raise ConfigError(f"{what} must be a list of JSON objects")
     return tuple(_built(kind, what, {**one, "only": _as_tuple(one.get("only"))}) for one in listed)
 
 
@@ -530,7 +555,7 @@ def _built(kind: type[_T], what: str, values: dict[str, Any]) -> _T:
     known = {f.name for f in fields(kind)}
     for name in values:
         if name not in known:
-            raise ConfigError(f"{what}: unknown field {name!r}; known are {', '.join(sorted(known))}")
+            raise ConfigError(f"{what}: unknown field {name!r}; the fields are {', '.join(sorted(known))}")
     try:
         return kind(**values)
     except TypeError as error:
@@ -543,18 +568,18 @@ def _is_count(value: object) -> bool:
 
 def _check_count(what: str, value: Any, least: int, most: int | None) -> None:
     if not _is_count(value) or value < least or (most is not None and value > most):
-        limits = f"{least} to {most}" if most is not None else f"at least {least}"
-        raise ConfigError(f"{what}={value!r} is not a whole number of {limits}")
+        limits = f"between {least} and {most}" if most is not None else f"of at least {least}"
+        raise ConfigError(f"{what} must be an integer {limits}, got {value!r}")
 
 
 def _check_number(what: str, value: Any, unit: str) -> None:
     number = isinstance(value, int | float) and not isinstance(value, bool)
     if not number or not isfinite(value) or value <= 0:
-        raise ConfigError(f"{what}={value!r} is not a number of {unit}")
+        raise ConfigError(f"{what} must be a positive number of {unit}, got {value!r}")
 
 
 def _check_only(what: str, only: Iterable[int] | None) -> None:
     if only is None:
         return
     if not isinstance(only, tuple) or not all(_is_count(number) and number >= 0 for number in only):
-        raise ConfigError(f"{what}: only={only!r} is not a list of numbers from 0")
+        raise ConfigError(f"{what}: only must be a list of non-negative integers, got {only!r}")

@@ -1,4 +1,4 @@
-"""The state machine and the clients that the simulator brings along: a small key-value store."""
+"""The simulator's built-in key-value state machine, with its model and command helpers."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from ..log import Log
 
 
 class CommandRefused(Exception):
-    """What a state machine raises for a command when a fault wants it to: its answer, on every server alike.
+    """An error that a fault makes the state machine raise for a command, identically on every server.
 
     Attributes:
-        command: the bytes that it was given.
-        has_applied: whether it changed its state before it raised.
+        command: The bytes of the command.
+        has_applied: Whether the command was applied before the error was raised.
     """
 
     def __init__(self, command: bytes, has_applied: bool) -> None:
@@ -29,13 +29,13 @@ class CommandRefused(Exception):
 
 @lru_cache(maxsize=4096)
 def _decode_command(command: bytes) -> tuple[str, tuple[str, ...]]:
-    """(key, operation): every server applies it, and some apply it again."""
+    """Decode a command into ``(key, operation)``. Cached, because every server applies each command."""
     key, operation = json.loads(command)
     return key, tuple(operation)
 
 
 class KvFsm(FSM):
-    """Keys and texts; the commands are get, put, append and cas (compare and set)."""
+    """A state machine that maps strings to strings, with get, put, append and cas (compare-and-set) commands."""
 
     def __init__(self) -> None:
         self.data: dict[str, str] = {}
@@ -55,7 +55,7 @@ class KvFsm(FSM):
 
 
 class KvModel:
-    """What one key does: the state is its text, or None."""
+    """The sequential model of a single ``KvFsm`` key. The state is the key's value, or None."""
 
     def initial(self) -> Hashable:
         """Return the state before any operation."""
@@ -71,7 +71,7 @@ class KvModel:
                 return text, text
             case ("cas", expected, value):
                 return (value, True) if state == expected else (state, False)
-            case ("restore", value):  # of the whole store by a snapshot; never a command
+            case ("restore", value):  # models a user restore; never sent as a command
                 return value, None
             case _:
                 return state, state
@@ -81,14 +81,20 @@ _MODEL = KvModel()
 
 
 def encode_command(key: str, operation: tuple[str, ...]) -> bytes:
-    """The bytes that ``KvFsm`` takes."""
-    # As json.dumps writes it, in a third of the time.
+    """Encode an operation on ``key``, such as ``("put", "blue")``, as a ``KvFsm`` command."""
+    # Produces the same bytes as json.dumps in a third of the time.
     texts = ", ".join(map(encode_basestring_ascii, operation))
     return f"[{encode_basestring_ascii(key)}, [{texts}]]".encode()
 
 
 def draw_operation(rng: random.Random, name: str, known: str | None) -> tuple[str, ...]:
-    """Something for a client to do; ``name`` is unique, ``known`` a value that the key may have."""
+    """Draw a random ``KvFsm`` operation.
+
+    Args:
+        rng: The source of randomness.
+        name: A unique string, used as the value to write.
+        known: A value that the key may have, used as the expected value of a compare-and-set.
+    """
     kind = rng.random()
     if kind < 0.4:
         return ("get",)

@@ -1,6 +1,7 @@
-"""Starts the library for one server, on what is simulated.
+"""Starts a Raft node on a simulated runtime, network and disk.
 
-Between a user's state machine and its server: the judge and the faults see what it is given and answers.
+The user's state machine is instrumented, so that the checker can observe its inputs and results and faults
+can delay it or make it fail.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from ..sim_kv import CommandRefused
 class BootContext(ClusterView, Protocol):
     """The part of a simulated cluster that is needed to start a server."""
 
-    judge: Judge
+    checker: Judge
     limits: Limits
     make_fsm: Callable[[], FSM]
     refusal: Callable[[bytes], CommandRefused | None]
 
 
 def bootstrap(cluster: BootContext, server: SimServer) -> None:
-    """Write the first configuration on its disk."""
+    """Write the initial configuration to the server's disk."""
     runtime = SimRuntime(cluster.scheduler, Group(f"{server.id}-bootstrap"), server.clock)
     store = SimStore(server.disk, runtime, is_servers=True)
     transport = SimTransport(cluster.network, runtime, server.address)
@@ -46,7 +47,7 @@ def bootstrap(cluster: BootContext, server: SimServer) -> None:
 
 
 def boot(cluster: BootContext, server: SimServer, group: Group) -> None:
-    """Open the server, on a thread of its own process."""
+    """Open and start the server's Raft node. Runs on a thread of the server's process."""
     kind = SimRuntime if cluster.scheduler.lines is None else UnseenRuntime
     runtime = kind(cluster.scheduler, group, server.clock)
     runtime.room = server.disk.room
@@ -55,7 +56,7 @@ def boot(cluster: BootContext, server: SimServer, group: Group) -> None:
     refuse_coroutines(fsm)
     cluster.scheduler.guard_modules(kind.__module__ for kind in type(fsm).__mro__)
     watch_fsm(cluster, server, fsm, runtime)
-    cluster.judge.starting(server)
+    cluster.checker.starting(server)
     config = replace(cluster.config, local_id=server.id)
     try:
         store = SimStore(server.disk, runtime, is_servers=True)
@@ -70,18 +71,18 @@ def boot(cluster: BootContext, server: SimServer, group: Group) -> None:
         server.boot_error = error
         return
     server.fsm, server.raft = fsm, raft
-    cluster.judge.started(server, raft)
-    cluster.judge.watch(server, group, raft)
+    cluster.checker.started(server, raft)
+    cluster.checker.watch(server, group, raft)
     raft.start()
 
 
 def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRuntime) -> None:
-    """Let the judge and the faults see the user's state machine; its class stays as it is."""
+    """Wrap the methods of ``fsm`` for the checker and the faults, without modifying its class."""
     own_apply = fsm.apply
 
     def before(log: Log) -> None:
         runtime.enter()
-        cluster.judge.applying(server, log)
+        cluster.checker.applying(server, log)
         if server.fsm_delay:
             runtime.sleep(server.fsm_delay)
         if server.fsm_error is not None:
@@ -95,9 +96,9 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
                 result = own_apply(log)
             except Exception as raised:
                 if not _is_fatal(fsm, raised):
-                    cluster.judge.applied(server, log, raised)
+                    cluster.checker.applied(server, log, raised)
                 raise
-        cluster.judge.applied(server, log, result)
+        cluster.checker.applied(server, log, result)
         runtime.enter()
         if refused is not None:
             raise refused
@@ -108,13 +109,13 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
     def restore(source: BinaryIO) -> None:
         runtime.enter()
         if isinstance(source, SnapshotReader):
-            cluster.judge.restoring(server, source.meta)
-        cluster.judge.seen(server.id).restores += 1
+            cluster.checker.restoring(server, source.meta)
+        cluster.checker.seen(server.id).restores += 1
         own_restore(source)
         if isinstance(source, SnapshotReader):
-            cluster.judge.restored(server, source.meta)
+            cluster.checker.restored(server, source.meta)
         else:
-            cluster.judge.tried_out(server, source.meta if isinstance(source, DraftReader) else None)
+            cluster.checker.tried_out(server, source.meta if isinstance(source, DraftReader) else None)
         runtime.enter()
 
     fsm.restore = restore  # type: ignore[method-assign]
@@ -127,13 +128,13 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
             kept = [log for log, no in zip(logs, refused, strict=True) if no is None or no.has_applied]
             results = own_apply_batch(kept) if kept else ()
             if len(results) != len(kept):
-                return results  # the library's to complain about
+                return results  # the library reports this error
             own = {log.index: answer for log, answer in zip(kept, results, strict=True)}
             answers = [no or own[log.index] for log, no in zip(logs, refused, strict=True)]
             for log, answer in zip(logs, answers, strict=True):
                 if isinstance(answer, Exception) and _is_fatal(fsm, answer):
-                    break  # the server stops there
-                cluster.judge.applied(server, log, answer)
+                    break  # the server stops at this entry
+                cluster.checker.applied(server, log, answer)
             runtime.enter()
             return answers
 
@@ -143,7 +144,7 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
 
 
 def _is_fatal(fsm: FSM, error: Exception) -> bool:
-    """Whether ``error`` stops the server that it is raised on, and is no answer."""
+    """Return whether ``error`` stops the server instead of becoming the command's result."""
     try:
         return fsm.is_fatal(error)
     except Exception:

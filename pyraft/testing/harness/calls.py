@@ -72,14 +72,14 @@ def ask(
 
     def work() -> None:
         reply.asked_at, reply.error = cluster.now, TimeoutError("no answer")
-        asked = cluster.judge.questions.asking(server, kind, target)
+        asked = cluster.checker.questions.asking(server, kind, target)
         try:
             reply.future = future = question(raft)
-            cluster.judge.questions.asked(asked, future)
+            cluster.checker.questions.asked(asked, future)
             reply.value = future.result(patience)
             reply.looked = look()
             reply.looked_at = cluster.now
-            reply.is_overtaken = asked.is_done and asked.restores != cluster.judge.seen(server.id).restores
+            reply.is_overtaken = asked.is_done and asked.restores != cluster.checker.seen(server.id).restores
             reply.error = None
         except Exception as error:
             reply.error = error

@@ -40,7 +40,7 @@ from ..sim_kv import CommandRefused, KvFsm
 from .boot import boot, bootstrap
 from .trace import Recorder
 
-_SLICE = 0.01  # virtual seconds between two looks at a condition
+_SLICE = 0.01  # virtual seconds between two polls of a condition
 
 FsmFactory = Callable[[], FSM]
 
@@ -64,10 +64,11 @@ class BaseCluster:
     ) -> None:
         self.seed = seed
         self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=fsm is KvFsm)
-        self.judge = Judge(self)
-        self._error_log = ErrorLog(self.scheduler, self.judge.logged_error)
+        self.checker = Judge(self)
+        self.judge = self.checker  # alias
+        self._error_log = ErrorLog(self.scheduler, self.checker.logged_error)
         self._error_log.install()
-        self.network = SimNetwork(self.scheduler, [self.judge])
+        self.network = SimNetwork(self.scheduler, [self.checker])
         self.world = SimRuntime(self.scheduler)
         self.history: list[Operation] = []
         self.config = config or Config()
@@ -102,21 +103,22 @@ class BaseCluster:
 
     @property
     def now(self) -> float:
-        """Virtual seconds since the beginning."""
+        """The virtual seconds elapsed since the cluster was created."""
         return self.scheduler.time
 
     def run(self, seconds: float) -> None:
-        """Let ``seconds`` pass.
+        """Advance the simulation by ``seconds`` of virtual time.
 
         Raises:
-            Violation: a property of Raft does not hold.
-            SimulationError: a thread died, or a deadlock.
+            Violation: If an invariant is violated.
+            SimulationError: If a thread dies or the simulation deadlocks.
         """
         check_seconds("seconds", seconds)
         self._check_open()
         began = perf_counter()
         collects = gc.isenabled()
-        gc.disable()  # when it runs depends on what ran before in this process
+        # Collection timing depends on what the process did earlier, which would break determinism.
+        gc.disable()
         try:
             with one_cpu():
                 self.scheduler.sleep(seconds)
@@ -129,12 +131,12 @@ class BaseCluster:
                 gc.enable()
 
     def run_until(self, condition: Callable[[], Any], timeout: float = 30.0) -> None:
-        """Run until ``condition()`` is true.
+        """Advance the simulation until ``condition()`` is true.
 
         Raises:
-            TimeoutError: it did not come true within ``timeout``.
+            TimeoutError: If the condition is still false after ``timeout`` virtual seconds.
         """
-        check_callable("condition", condition, "whether to go on")
+        check_callable("condition", condition, "whether to stop")
         check_seconds("timeout", timeout)
         deadline = self.now + timeout
         with one_cpu(), guarded():
@@ -142,14 +144,15 @@ class BaseCluster:
                 if self.now >= deadline:
                     name = getattr(condition, "__qualname__", condition)
                     raise TimeoutError(
-                        f"seed {self.seed}: not within {timeout:g} virtual s: {name}\n{self.describe()}"
+                        f"seed {self.seed}: condition not met within {timeout:g} virtual s: "
+                        f"{name}\n{self.describe()}"
                     )
                 self.run(_SLICE)
 
-    # -- looking ---------------------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------------
 
     def current_leader(self) -> SimServer | None:
-        """Who leads in the highest term, as far as published; None if nobody does."""
+        """Return the server that reports being the leader in the highest term, or None if there is none."""
         leaders = [
             server
             for server in self.servers.values()
@@ -158,10 +161,10 @@ class BaseCluster:
         return max(leaders, key=lambda s: s.raft.term if s.raft else 0, default=None)
 
     def leader(self, timeout: float = 60.0) -> SimServer:
-        """Who leads; runs until somebody does.
+        """Return the leader, advancing the simulation until there is one.
 
         Raises:
-            TimeoutError: nobody does within ``timeout``.
+            TimeoutError: If no leader is elected within ``timeout`` virtual seconds.
         """
         self.run_until(self.current_leader, timeout)
         leader = self.current_leader()
@@ -169,13 +172,14 @@ class BaseCluster:
         return leader
 
     def describe(self) -> str:
-        """Every server in a line."""
+        """Return a summary of the cluster's state, with one line per server."""
         lines = [f"virtual time {self.now:.3f} s, step {self.scheduler.steps}"]
         for server in self.servers.values():
             raft = server.raft
             if raft is None or not server.is_up:
                 lines.append(
-                    f"  {server.id}: down, disk ends at {server.disk.last_index} {server.boot_error or ''}"
+                    f"  {server.id}: down, last index on disk {server.disk.last_index} "
+                    f"{server.boot_error or ''}"
                 )
                 continue
             lines.append(
@@ -185,50 +189,57 @@ class BaseCluster:
             )
         if self.current_leader() is None:
             standing = [one.id for one in self.servers.values() if one.is_serving]
-            told = self.judge.messages.refusals.lines(standing)
-            lines += ["nobody leads; what voters told who stood last:", *told] if told else []
+            told = self.checker.messages.refusals.lines(standing)
+            lines += ["no leader; latest vote responses:", *told] if told else []
         return "\n".join(lines)
 
-    # -- doing -----------------------------------------------------------------------------------
+    # -- operations ------------------------------------------------------------------------------
 
     def partition(self, *groups: Iterable[SimServer | str] | SimServer | str) -> None:
-        """Let only servers of one group reach each other; those named in none form one more."""
+        """Partition the network so that servers reach only their own group.
+
+        Servers that are not listed form one additional group.
+
+        Raises:
+            ConfigError: If a server is unknown or is listed more than once.
+        """
         listed = [[group] if isinstance(group, str | SimServer) else list(group) for group in groups]
         named = [self._server(one).id for group in listed for one in group]
         for id in named:
             if named.count(id) > 1:
-                raise ConfigError(f"{id} is in two groups, or twice in one: put each server into one group")
+                raise ConfigError(f"{id} is listed more than once; put each server in only one group")
         self.network.partition(*[[self._server(one).address for one in group] for group in listed])
         self.scheduler.note("partition", [[self._server(one).id for one in group] for group in listed])
 
     def block(self, src: SimServer | str, dst: SimServer | str) -> None:
-        """Lose what ``src`` sends to ``dst``; the other way stays open."""
+        """Drop messages from ``src`` to ``dst``. The opposite direction is unaffected."""
         self.network.block(self._server(src).address, self._server(dst).address)
         self.scheduler.note("block", self._server(src).id, self._server(dst).id)
 
     def heal(self) -> None:
-        """End partitions, one-way blocks and slow links."""
+        """Remove all partitions, one-way blocks and link delays."""
         self._check_open()
         self.network.heal()
         self.scheduler.note("heal")
 
     def crash(self, server: SimServer | str, power_loss: bool = False) -> None:
-        """Kill a server's process; with ``power_loss`` its machine (its disk keeps what was flushed).
+        """Kill a server's process. Do nothing if the server is already down.
 
-        Nothing happens to a server that is down.
+        With ``power_loss``, the machine fails too: unsynced writes may be lost, and peers receive no
+        connection reset.
         """
         server = self._server(server)
         if not server.is_up:
             return
         self.scheduler.note("power loss" if power_loss else "crash", server.group.name)
-        self.judge.crashing(server)
+        self.checker.crashing(server)
         self.thaw(server)
         transaction, cut = server.disk.in_flight, server.disk.counts["cut"]
         if power_loss:
             server.disk.lose_power()
         else:
             server.disk.crash()
-        self.judge.scout.crashed(transaction, landed=server.disk.counts["cut"] == cut)
+        self.checker.scout.crashed(transaction, landed=server.disk.counts["cut"] == cut)
         self.scheduler.kill(server.group)
         if not power_loss:
             self.network.reset_connections(server.address)
@@ -238,22 +249,24 @@ class BaseCluster:
         server.raft = None
 
     def add_server(self, id: str | None = None) -> SimServer:
-        """Start one more server, with an empty disk and no cluster: a leader's ``add_voter`` makes it a member.
+        """Start and return a new server with an empty disk.
+
+        The server is not a member until ``add_voter`` or ``add_nonvoter`` is called on the leader.
 
         Args:
-            id: "n<next number>" unless it is given.
+            id: The server's ID. Defaults to "n" followed by the next unused number.
 
         Raises:
-            ConfigError: there is a server with that id.
+            ConfigError: If the ID is invalid or already in use.
         """
         self._check_open()
         if id is None:
             numbers = itertools.count(len(self.servers) + 1)
             id = next(f"n{number}" for number in numbers if f"n{number}" not in self.servers)
         if not id or ":" in id:
-            raise ConfigError(f"id={id!r} is not a name without a colon: use for example 'n6'")
+            raise ConfigError(f"id must be a non-empty name without a colon, such as 'n6', got {id!r}")
         if id in self.servers:
-            raise ConfigError(f"there is a server {id} already: ids name one server each, for life")
+            raise ConfigError(f"server {id} already exists; server IDs cannot be reused")
         server = self._make_server(id)
         if self._recorder is not None:
             server.disk.watchers.append(self._recorder)
@@ -262,37 +275,37 @@ class BaseCluster:
         return server
 
     def renew(self, server: SimServer | str) -> None:
-        """Start a server that is no member any more on a new machine, with an empty disk.
+        """Restart a removed server on a new machine with an empty disk.
 
-        The caller makes sure that nobody counts on what it held.
+        The caller must ensure that no other server still relies on this server's votes or log.
         """
         server = self._server(server)
         self.crash(server, power_loss=True)
         self.scheduler.note("renew", server.id)
         server.disk.wipe()
         server.asks_first = False
-        self.judge.renewed(server.id)
+        self.checker.renewed(server.id)
         self._start(server)
 
     def start_with(
         self, server: SimServer | str, logs: Sequence[Log], values: Sequence[tuple[bytes, bytes]]
     ) -> None:
-        """Start a server that is no member with a disk that holds ``logs``, which are not the cluster's."""
+        """Restart a non-member with a disk that contains ``values`` and the foreign log ``logs``."""
         server = self._server(server)
         self.crash(server, power_loss=True)
         self.scheduler.note("another log", server.id)
         server.asks_first = False
         server.disk.bring(logs, values)
-        pairs = zip(logs, self.judge.committed[1:], strict=False)
+        pairs = zip(logs, self.checker.committed[1:], strict=False)
         same = sum(1 for _ in itertools.takewhile(lambda pair: pair[0].encoded == pair[1].encoded, pairs))
-        self.judge.strangers.comes(server.id, same)
+        self.checker.strangers.comes(server.id, same)
         self._start(server)
 
     def restart(self, server: SimServer | str) -> None:
-        """Start a server again; one that runs is crashed first.
+        """Restart a server, crashing it first if it is running.
 
         Raises:
-            StorageError: its disk cannot be used.
+            StorageError: If the server cannot use its disk.
         """
         server = self._server(server)
         self.crash(server)
@@ -301,10 +314,12 @@ class BaseCluster:
             raise server.boot_error
 
     def stop(self, server: SimServer | str, timeout: float = 60.0) -> None:
-        """Shut a server down in good order, while others may still use it; I12 is checked.
+        """Shut a server down gracefully, and check that the shutdown is clean (invariant I12).
+
+        Other threads may still be using the server. Do nothing if the server is already down.
 
         Raises:
-            TimeoutError: it does not end within ``timeout``.
+            TimeoutError: If the shutdown does not finish within ``timeout`` virtual seconds.
         """
         check_seconds("timeout", timeout)
         server = self._server(server)
@@ -312,7 +327,7 @@ class BaseCluster:
         if raft is None or not server.is_up:
             return
         self.scheduler.note("stop", group.name)
-        self.judge.stopping(server)
+        self.checker.stopping(server)
         over = SimSignal(self.world)
         server.callers[over] = None
         errors: list[RaftError] = []
@@ -329,16 +344,17 @@ class BaseCluster:
         server.callers.pop(over, None)
         if not ended:
             raise TimeoutError(
-                f"{server.id} is not down {timeout:g} virtual s after shutdown()\n{self.scheduler.stacks()}"
+                f"{server.id} did not stop within {timeout:g} virtual s of "
+                f"shutdown()\n{self.scheduler.stacks()}"
             )
         if not errors and not group.dead:
-            self.scheduler.sleep(0.5)  # what waits for its futures goes on
-            self.judge.ends.check_stopped(server, group)
+            self.scheduler.sleep(0.5)  # let the threads that wait on its futures resume
+            self.checker.ends.check_stopped(server, group)
 
     def freeze(self, server: SimServer | str) -> None:
-        """Let none of a server's threads run: a stopped process, or a long pause of its machine.
+        """Pause all of a server's threads, as SIGSTOP or a long VM pause would.
 
-        Nothing happens to a server that is down.
+        Do nothing if the server is down.
         """
         server = self._server(server)
         if not server.is_up:
@@ -348,16 +364,18 @@ class BaseCluster:
         self.scheduler.hold(("freeze", server.id), lambda task: task.group is server.group)
 
     def thaw(self, server: SimServer | str) -> None:
-        """Let a frozen server go on where it stood."""
+        """Resume a frozen server."""
         server = self._server(server)
         if server.is_frozen:
             server.is_frozen = False
-            self.judge.scout.thawed(self.judge.seen(server.id), self.now - server.frozen_at)
+            self.checker.scout.thawed(self.checker.seen(server.id), self.now - server.frozen_at)
             self.scheduler.note("thaw", server.id)
             self.scheduler.unhold(("freeze", server.id))
 
     def slow_disk(self, server: SimServer | str, seconds: float, lasting: float = float("inf")) -> None:
-        """Let every commit of a server take ``seconds`` more; 0 = as before."""
+        """Add ``seconds`` to each of a server's disk commits for the next ``lasting`` seconds. 0 removes the
+        delay.
+        """
         check_seconds("seconds", seconds)
         check_seconds("lasting", lasting, most=inf)
         disk = self._server(server).disk
@@ -365,7 +383,7 @@ class BaseCluster:
         disk.slow_until = self.now + lasting
 
     def use_limits(self, limits: Limits) -> None:
-        """Let every server do so much at once from now on."""
+        """Apply new batch and buffer limits to every server."""
         self.limits = limits
         for server in self.servers.values():
             if server.raft is not None:
@@ -373,10 +391,12 @@ class BaseCluster:
                 context.runtime.limits = context.state.log.limits = limits
 
     def wipe(self, server: SimServer | str, *, joining: bool = False) -> None:
-        """Replace a server's disk by an empty one; it crashes.  Its starts ask the others first, until it has.
+        """Crash a server and replace its disk with an empty one.
+
+        When restarted, the server runs discovery against its peers until it has stored state again.
 
         Args:
-            joining: start it like ``Raft.open(joining=True)`` instead, without a member list.
+            joining: Restart it like ``Raft.open(joining=True)`` instead, without a member list.
         """
         server = self._server(server)
         self.crash(server, power_loss=True)
@@ -385,7 +405,7 @@ class BaseCluster:
         server.asks_first, server.is_joining = not joining, joining
 
     def revive(self, server: SimServer | str) -> None:
-        """Do what an operator does with a server that is down: restart it, replacing a damaged disk."""
+        """Restart a failed server as an operator would, replacing its disk if it is corrupt."""
         server = self._server(server)
         if self.is_recovering:
             return
@@ -396,44 +416,45 @@ class BaseCluster:
             self.crash(server)
         failed_writes = server.disk.failed_writes
         self._start(server)
-        # A start may have to write: on a disk that is full or failing it stays down until the next try.
+        # Startup may need to write. If the disk is full or failing, leave the server down until the next
+        # attempt.
         if server.boot_error is not None and server.disk.failed_writes == failed_writes:
-            self.judge.ends.check_refusal(server, server.boot_error)
+            self.checker.ends.check_refusal(server, server.boot_error)
             self.wipe(server)
             self._start(server)
 
     def revive_all(self) -> None:
-        """Revive every server that is down or has stopped by itself, but those that were removed and left."""
+        """Revive every server that is down or has shut itself down, except removed members that have left."""
         if self.is_recovering:
             return
         for server in self.servers.values():
             if not self._faults_go_on:
                 self._move_back(server)
-            if not server.is_serving and not server.is_frozen and not self.judge.roster.has_left(server):
+            if not server.is_serving and not server.is_frozen and not self.checker.roster.has_left(server):
                 self.revive(server)
 
     def _move_back(self, server: SimServer) -> None:
-        """Let a server have the address at which the others look for it."""
-        address = self.judge.roster.sought_at(server.id, server.address)
+        """Move a server back to the address at which its peers expect it."""
+        address = self.checker.roster.sought_at(server.id, server.address)
         if address != server.address:
             self.crash(server)
             server.address = address
             self.scheduler.note("move", server.id, server.address)
 
     def written_anew(self, state: bytes) -> bytes:
-        """The snapshot that a new state machine writes after it has restored ``state``."""
+        """Restore the snapshot ``state`` into a new state machine, and return that state machine's snapshot."""
         fsm = self.make_fsm()
         fsm.restore(BytesIO(state))
         return captured_bytes(fsm.snapshot())
 
     def held_for(self) -> float:
-        """For how many virtual seconds more a thread waits for a slow disk, or is held after it read a clock."""
+        """Return the virtual seconds until all current disk delays and clock-read delays have ended."""
         tasks = self.scheduler.tasks()
         return max(
             0.0, max((task.held_until for task in tasks if not task.group.dead), default=0.0) - self.now
         )
 
-    # -- inside ----------------------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------------
 
     def _server(self, server: SimServer | str) -> SimServer:
         self._check_open()
@@ -441,22 +462,23 @@ class BaseCluster:
             return server
         found = self.servers.get(server) if isinstance(server, str) else None
         if found is None:
-            raise ConfigError(f"there is no server {server!r}: there are {', '.join(self.servers)}")
+            raise ConfigError(f"unknown server {server!r}; the servers are {', '.join(self.servers)}")
         return found
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise SimulationError("the cluster was closed: make another one")
+            raise SimulationError("the cluster is closed; create a new SimCluster")
 
     def _make_server(self, id: str) -> SimServer:
-        disk = SimDisk(self.scheduler, id, [self.judge])
+        disk = SimDisk(self.scheduler, id, [self.checker])
         offset = self.scheduler.random(f"clock:{id}").random() * 1000
         server = SimServer(id, disk, SimClock(self.scheduler, offset))
-        self.servers = {**self.servers, id: server}  # whoever goes through the old one is not disturbed
+        # Copy the dict, because a suspended task may be iterating over it.
+        self.servers = {**self.servers, id: server}
         return server
 
     def _start(self, server: SimServer) -> None:
-        """Start a new incarnation on a thread of its own process."""
+        """Start a new incarnation of the server and wait for it to boot."""
         server.incarnation += 1
         server.group = group = Group(f"{server.id}#{server.incarnation}")
         server.raft, server.boot_error = None, None
@@ -465,7 +487,7 @@ class BaseCluster:
         booting.join()
 
     def _explain(self, failure: BaseException) -> None:
-        """Add to a failure what one needs to understand it."""
+        """Add a note to ``failure`` with the seed, the cluster's state and the latest events."""
         if isinstance(failure, Violation | SimulationError | TimeoutError) and not getattr(
             failure, "__notes__", None
         ):

@@ -1,10 +1,7 @@
-"""Writes down what happens in a simulated cluster: messages, disk writes, roles, commits, faults.
+"""Records the events of a simulated cluster: messages, disk writes, role changes, commits and faults.
 
-It only looks on: a run with a recorder has the digest of one without.
-
-Messages and disk writes in a few words, for traces and diagrams.
-
-``t3`` is a term, ``#7`` a log index, ``c5`` a commit index.
+Recording is passive, so it does not change a run's digest. Messages and writes are summarized in a short
+notation for traces and diagrams: ``t3`` is a term, ``#7`` a log index and ``c5`` a commit index.
 """
 
 from __future__ import annotations
@@ -31,17 +28,17 @@ from ..sim.disk import StoredSnapshot, Transaction
 from ..sim.server import SimServer
 from ..sim.tasks import SimulationError
 
-_MOST = 400_000  # events that are kept, the latest ones
+_MOST = 400_000  # older events are discarded
 
 
 @dataclass(slots=True)
 class Message:
-    """One message on its way.
+    """A recorded message.
 
     Attributes:
-        sent: (virtual time, place among the events) of its sending.
-        arrived: the same of each arrival; none if it was lost, two if it was doubled.
-        is_idle: whether it is a heartbeat or an empty append, or the answer to one.
+        sent: The (virtual time, event number) at which it was sent.
+        arrived: The same pair for each arrival: none if the message was lost, two if it was duplicated.
+        is_idle: Whether it is a heartbeat, an empty append, or the response to either.
     """
 
     number: int
@@ -55,12 +52,12 @@ class Message:
 
 @dataclass(slots=True)
 class Event:
-    """Something that happened.
+    """A recorded event.
 
     Attributes:
-        place: its number among all events.
-        kind: sent, arrived, write, role, commit, fault, note or failure.
-        server: on whom; "" = on none in particular.
+        number: The event's sequence number.
+        kind: One of sent, arrived, write, role, commit, fault, note or failure.
+        server: The ID of the server concerned, or "" for a cluster-wide event.
     """
 
     place: int
@@ -73,18 +70,19 @@ class Event:
 
 
 class Recorder:
-    """Sees everything of one cluster.
+    """An observer that records the events of one cluster.
 
     Attributes:
-        events: the latest ones, oldest first.
-        dropped: how many older ones were not kept.
+        events: The most recent events, oldest first.
+        dropped: The number of older events that were discarded.
     """
 
     def __init__(self, until_step: int | None = None) -> None:
-        """``until_step``: stop the simulation at the first event from this step on."""
+        """Create a recorder that optionally stops the simulation at the first event from ``until_step`` on."""
         self.events: deque[Event] = deque(maxlen=_MOST)
         self._until_step = until_step
-        self._messages: dict[int, tuple[object, Message]] = {}  # id() -> (the object, so that it stays; ours)
+        # Keyed by id(). Each value keeps the original message alive, so that its id() is not reused.
+        self._messages: dict[int, tuple[object, Message]] = {}
         self._published: dict[str, tuple[str, int]] = {}
         self._commits: dict[str, int] = {}
         self._count = 0
@@ -94,7 +92,7 @@ class Recorder:
         return self._count - len(self.events)
 
     def attach(self, cluster: ClusterView) -> None:
-        """Begin to watch; called before the first server starts."""
+        """Start recording. The cluster calls this before it starts the first server."""
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         cluster.network.watchers.append(self)
@@ -103,7 +101,7 @@ class Recorder:
             server.disk.watchers.append(self)
         cluster.scheduler.events = _Tap(self._noted, cluster.scheduler.events)
 
-    # -- what the network tells ------------------------------------------------------------------
+    # -- network events --------------------------------------------------------------------------
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
         self._sent(src, dst, request, is_idle(request))
@@ -112,7 +110,7 @@ class Recorder:
         self._sent(src, dst, response, is_idle(request))
 
     def follow(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]:
-        """``arrive``, which also tells this recorder."""
+        """Wrap the delivery callback ``arrive`` so that it records the arrival."""
         _, known = self._messages.pop(id(message), (None, None))
         if known is None:
             return arrive
@@ -133,7 +131,7 @@ class Recorder:
         self._messages[id(message)] = message, known
         self._add("sent", source, words, known)
 
-    # -- what disks and the scheduler tell ---------------------------------------------------------
+    # -- disk and scheduler events ---------------------------------------------------------------
 
     def disk_changed(self, server: str, transaction: Transaction) -> None:
         self._look(server)
@@ -141,14 +139,14 @@ class Recorder:
 
     def snapshot_kept(self, server: str, snapshot: StoredSnapshot) -> None:
         meta = snapshot.meta
-        self._add("write", server, f"snapshot of entry {meta.index} of term {meta.term}")
+        self._add("write", server, f"snapshot at entry {meta.index}, term {meta.term}")
 
     def disk_wiped(self, server: str) -> None:
-        """Told by a note as well."""
+        """Do nothing, because the scheduler's event log already reports the wipe."""
 
     def _noted(self, event: tuple[Any, ...]) -> None:
         _, _, what, *details = event
-        if what == "commit":  # of a disk: ``disk_changed`` says more
+        if what == "commit":  # a disk commit, which disk_changed() records in more detail
             return
         kind = what if what in ("fault", "failure") else "note"
         server, words = "", f"{what} {' '.join(str(detail) for detail in details)}".strip()
@@ -158,7 +156,7 @@ class Recorder:
                 server, words = place, what
         self._add(kind, server, words)
 
-    # -- what servers publish ----------------------------------------------------------------------
+    # -- role and commit index changes -----------------------------------------------------------
 
     def _look(self, id: str) -> None:
         server = self._cluster.servers[id]
@@ -178,7 +176,7 @@ class Recorder:
             self._add("commit", server.id, f"commit index #{commit}")
 
     def _undisturbed(self, look: Callable[[], Any]) -> Any:
-        """Call ``look`` without switches between its lines, which are production code's."""
+        """Call a function that runs production code, with line preemption suspended."""
         scheduler = self._scheduler
         before, scheduler.undisturbed = scheduler.undisturbed, True
         try:
@@ -192,15 +190,17 @@ class Recorder:
         self._count += 1
         if self._until_step is not None and scheduler.steps >= self._until_step:
             self._until_step = None
-            scheduler.fail(ReachedStep(f"stopped at step {scheduler.steps}, as asked\n{scheduler.stacks()}"))
+            scheduler.fail(
+                ReachedStep(f"stopped at step {scheduler.steps}, as requested\n{scheduler.stacks()}")
+            )
 
 
 class ReachedStep(SimulationError):
-    """The step up to which somebody wanted to look."""
+    """The simulation reached the step at which the user requested it to stop."""
 
 
 class _Tap(deque[tuple[Any, ...]]):
-    """The scheduler's events, which are told on as they come."""
+    """A replacement for the scheduler's event log that also passes each event to a callback."""
 
     def __init__(self, tell: Callable[[tuple[Any, ...]], None], before: deque[tuple[Any, ...]]) -> None:
         super().__init__(before, before.maxlen)
@@ -212,7 +212,7 @@ class _Tap(deque[tuple[Any, ...]]):
 
 
 def message_words(message: AnyRequest | AnyResponse) -> str:
-    """For example ``append t3 after #4/t2: #5..#7 c4``."""
+    """Summarize a message, for example as ``append t3 after #4/t2: #5..#7/t3 c4``."""
     match message:
         case AppendEntriesRequest() if message.is_heartbeat:
             return f"heartbeat t{message.term}"
@@ -235,7 +235,7 @@ def message_words(message: AnyRequest | AnyResponse) -> str:
 
 
 def _numbers(message: object) -> str:
-    """The fields of a message that are numbers or truth values, as ``name=value``."""
+    """Format a message's integer and boolean fields as ``name=value`` pairs."""
     if not is_dataclass(message):
         return ""
     values = [(field.name, getattr(message, field.name)) for field in fields(message)]
@@ -243,12 +243,12 @@ def _numbers(message: object) -> str:
 
 
 def is_idle(message: AnyRequest | AnyResponse) -> bool:
-    """Whether it is a heartbeat, or news of a commit without entries."""
+    """Return whether a message is a heartbeat or an append without entries."""
     return isinstance(message, AppendEntriesRequest) and not message.entries
 
 
 def entry_words(entries: Sequence[Log]) -> str:
-    """For example ``#5..#7/t2``, with what is no command by its type."""
+    """Summarize entries, for example as ``#5..#7/t2``, followed by any types other than command."""
     first, last = entries[0], entries[-1]
     numbers = f"#{first.index}" if len(entries) == 1 else f"#{first.index}..#{last.index}"
     terms = f"t{first.term}" if first.term == last.term else f"t{first.term}..t{last.term}"
@@ -257,7 +257,7 @@ def entry_words(entries: Sequence[Log]) -> str:
 
 
 def write_words(transaction: Transaction) -> str:
-    """For example ``drop #5..#9, store #5/t4`` or ``ballot t4 for n2``."""
+    """Summarize a transaction, for example as ``drop #5..#9, store #5/t4`` or ``state t4 vote n2``."""
     words = []
     if transaction.delete is not None:
         words.append(f"drop #{transaction.delete[0]}..#{transaction.delete[1]}")
@@ -266,7 +266,7 @@ def write_words(transaction: Transaction) -> str:
     for key, _ in transaction.values:
         if key == BALLOT_KEY:
             ballot = ballot_in(transaction)
-            words.append(f"ballot t{ballot.term}" + (f" for {ballot.voted_for}" if ballot.voted_for else ""))
+            words.append(f"state t{ballot.term}" + (f" vote {ballot.voted_for}" if ballot.voted_for else ""))
         else:
             words.append(f"set {key.decode(errors='replace')}")
     return ", ".join(words)

@@ -1,8 +1,8 @@
-"""Clients of a simulated cluster: threads of a server's own program that call ``apply``.
+"""The client workload of a simulated cluster: application threads that call ``apply``.
 
-``submit_all`` asks once; a ``KvClient`` goes on asking and writes down what it saw, for the
-linearizability check.  Operation number k of a client draws from a stream of its own, so leaving
-some out does not change what the others are.
+``submit_all`` submits one batch of commands. A ``KvClient`` submits continuously and records a history for
+the linearizability check. Each of a client's operations has its own random stream, so skipping some
+operations does not change the others.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from .cluster import BaseCluster
 
 
 class Patience(NamedTuple):
-    """How long a caller waits.  Virtual seconds.
+    """A caller's timeouts, in virtual seconds.
 
     Attributes:
-        answers: for all answers together.
-        room: for room in the queue, for each command.
-        is_short: less than a healthy cluster may need, so that running into it proves nothing.
+        results: The total time to wait for all results.
+        enqueue: The time to wait for queue space, per command.
+        is_short: Whether a healthy cluster could exceed these timeouts, so that a timeout indicates no bug.
     """
 
     answers: float = 5.0
@@ -48,9 +48,9 @@ def submit_all(
     commands: Sequence[bytes | Log],
     patience: Patience,
 ) -> list[Outcome]:
-    """Call ``apply`` for each on one thread of ``server``'s process, then wait for all the answers.
+    """Submit the commands on one thread of the server's process, then wait for all results.
 
-    Returns within ``patience`` and a little, whatever happens to the server.
+    Returns shortly after the timeout at the latest, whatever happens to the server.
     """
     outcomes = [Outcome(command, patience.is_short) for command in commands]
     raft, group = server.raft, server.group
@@ -64,10 +64,11 @@ def submit_all(
     is_over = over.wait(patience.answers + 1.0)
     server.callers.pop(over, None)
     for outcome in outcomes:
-        if not is_over and not outcome.asked_at:  # that thread stands still, and may ask when it goes on
+        # The thread is paused, and may still submit the command when it resumes.
+        if not is_over and not outcome.asked_at:
             outcome.asked_at = began
-            outcome.fail(TimeoutError("no answer"))
-        cluster.judge.answered(outcome)
+            outcome.fail(TimeoutError("no response"))
+        cluster.checker.answered(outcome)
     return outcomes
 
 
@@ -79,14 +80,14 @@ def _ask(
     patience: Patience,
     over: SimSignal,
 ) -> None:
-    """On a thread of the server's process."""
-    group, judge = server.group, cluster.judge
+    """Submit the commands and fill in their outcomes. Runs on a thread of the server's process."""
+    group, checker = server.group, cluster.checker
     deadline = cluster.now + patience.answers
     waiting: list[tuple[Outcome, ApplyFuture]] = []
     for outcome in outcomes:
         outcome.asked_at = cluster.now
-        outcome.fail(TimeoutError("no answer"))
-        # Those before it in the burst may have waited for room until little of the time was left.
+        outcome.fail(TimeoutError("no response"))
+        # Earlier commands in the burst may have used up most of the timeout waiting for queue space.
         outcome.in_haste |= deadline - cluster.now < patience.answers / 2
         command, room = outcome.command, min(max(deadline - cluster.now, 0.0), patience.room)
         led_in = leads_in(server)
@@ -95,7 +96,7 @@ def _ask(
         except Exception as error:
             outcome.fail(error)
             continue
-        judge.asked(server, group, command.data if isinstance(command, Log) else command, future, led_in)
+        checker.asked(server, group, command.data if isinstance(command, Log) else command, future, led_in)
         future.add_done_callback(partial(_note_instant, cluster, outcome))
         waiting.append((outcome, future))
     for outcome, future in waiting:
@@ -104,29 +105,30 @@ def _ask(
             outcome.value = future.result(max(deadline - cluster.now, 0.0))
             outcome.index = future.index
             _note_instant(cluster, outcome, future)
-            outcome.error = None  # last: its client may look at any moment
+            outcome.error = None  # Set this last, because the client may read the outcome at any moment.
         except Exception as error:
             outcome.fail(error)
             outcome.gave_up = isinstance(error, TimeoutError) and not future.done()
             if future.has_raised and future.exception() is error:
                 outcome.has_raised = True
                 _note_instant(cluster, outcome, future)
-        judge.woken(server, outcome, began)
+        checker.woken(server, outcome, began)
     over.set()
 
 
 def _note_instant(cluster: BaseCluster, outcome: Outcome, future: Future[Any]) -> None:
-    outcome.answered_at = outcome.answered_at or cluster.now  # callbacks come after those who wait
+    # Keep the earlier time: done callbacks run after waiters are woken.
+    outcome.answered_at = outcome.answered_at or cluster.now
     if outcome.gave_up:
-        cluster.judge.scout.reached("answer after the caller gave up")
+        cluster.checker.scout.reached("answer after the caller gave up")
 
 
 class KvClient:
-    """Asks a ``KvFsm`` for one thing after the other, or for many at once.
+    """A client that submits ``KvFsm`` operations, singly or in bursts.
 
     Attributes:
-        task: its thread.
-        begun: the number of the latest operation that it began, 0 = none yet.
+        task: The client's thread.
+        last_started: The number of the most recently started operation, or 0.
     """
 
     def __init__(
@@ -139,15 +141,15 @@ class KvClient:
         left_out: Container[int] = (),
         haste: float = 0.0,
     ) -> None:
-        """Start it.
+        """Start the client.
 
         Args:
-            rate: how often a second it asks, as long as answers come at once.
-            keys: how many keys it uses; a burst uses a key for each of its commands instead, so
-                that few commands of one key are under way together.
-            burst: most commands that it submits before it waits for the first answer.
-            left_out: numbers of operations, from 1, that it does not send.
-            haste: the probability that it does not wait as long as an answer, or room in the queue, may take.
+            rate: The mean number of submissions per second, assuming immediate results.
+            keys: The number of keys to use. In a burst, each command uses its own key instead, so that few
+                operations on the same key are concurrent.
+            burst: The maximum number of commands to submit before waiting for the first result.
+            left_out: The numbers of the operations to skip, counted from 1.
+            haste: The probability of using a timeout that may be too short for a result or for queue space.
         """
         self._haste = haste
         self._cluster = cluster
@@ -163,7 +165,7 @@ class KvClient:
         self.task = cluster.scheduler.spawn(name, self._run)
 
     def stop(self) -> None:
-        """Begin nothing new."""
+        """Stop starting new operations."""
         self._goes_on = False
 
     def _run(self) -> None:
@@ -183,7 +185,7 @@ class KvClient:
                 self._ask(self._target or target, wanted, self._patience(first - size))
 
     def _patience(self, number: int) -> Patience:
-        """For the operations from ``number`` on that it does at once."""
+        """Draw the timeouts for the burst that starts with operation ``number``."""
         if not self._haste:
             return Patience()
         rng = self._stream("patience", number)
@@ -197,13 +199,13 @@ class KvClient:
         return self._cluster.scheduler.random(f"{purpose}:{self._name}:{number}")
 
     def _draw(self, number: int, place: int) -> tuple[str, tuple[str, ...]]:
-        """(key, operation) of operation ``number``, at ``place`` in its burst."""
+        """Draw ``(key, operation)`` for operation ``number``, at ``position`` in its burst."""
         rng = self._stream("client", number)
         key = f"k{int(rng.random() * self._keys)}" if self._burst == 1 else f"b{place}"
         return key, draw_operation(rng, f"{self._name}.{number}", self._seen.get(key))
 
     def _ask(self, target: str, wanted: list[tuple[int, int]], patience: Patience) -> None:
-        """Do the operations of these (numbers, places in their burst)."""
+        """Submit and record operations, given as (number, position in the burst) pairs."""
         cluster = self._cluster
         operations = [self._draw(number, place) for number, place in wanted]
         commands = [encode_command(key, operation) for key, operation in operations]
@@ -218,11 +220,11 @@ class KvClient:
                     )
                 )
             elif operation[0] == "get":
-                pass  # whether it was applied makes no difference
+                pass  # a failed read has no effect either way
             elif outcome.certain and isinstance(error, RaftError):
-                cluster.judge.not_applied(command)
+                cluster.checker.not_applied(command)
             elif not outcome.certain:
-                cluster.judge.in_doubt(command)
+                cluster.checker.in_doubt(command)
                 cluster.history.append(Operation(self._name, key, operation, None, outcome.asked_at))
 
     def _submit(self, target: str, commands: Sequence[bytes | Log], patience: Patience) -> list[Outcome]:
@@ -244,7 +246,7 @@ class KvClient:
 
 
 class CommandClient(KvClient):
-    """Sends commands of the user's own, and writes down what it saw in ``SimCluster.commands``."""
+    """A client that submits user-defined commands and records them in ``SimCluster.commands``."""
 
     def __init__(
         self,
@@ -256,7 +258,7 @@ class CommandClient(KvClient):
         haste: float,
         draw_command: Callable[[random.Random], bytes | Log],
     ) -> None:
-        """Start it; ``draw_command`` makes each command from the stream it is given."""
+        """Start the client. ``draw_command`` draws each command from the random stream passed to it."""
         self._draw_command = draw_command
         super().__init__(cluster, name, rate, 1, burst, left_out, haste)
 
@@ -271,5 +273,5 @@ class CommandClient(KvClient):
             elif outcome.has_raised and not isinstance(outcome.error, CommandRefused):
                 asked = replace(asked, output=outcome.error, returned=outcome.answered_at)
             elif outcome.certain:
-                continue  # it was not applied, or a fault answered in the state machine's place
+                continue  # not applied, or a fault replaced the state machine's result
             self._cluster.commands.append(asked)

@@ -1,6 +1,6 @@
-"""Many seeds, one after the other on every worker, until they are through, time is up, or somebody says stop.
+"""Runs a batch of seeds on worker processes, and prints progress, failures and a summary.
 
-What a campaign shows to people: a progress bar or lines, failures as they come, a summary.
+A batch ends when all seeds have run, its time budget is used up, or it is stopped.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ _SAVE_EVERY = 2.0  # seconds
 _LOOK_EVERY = 0.25  # seconds
 
 _WIDTH = 24
-_LINE_EVERY = 15.0  # seconds, where there is no terminal
+_LINE_EVERY = 15.0  # seconds between progress lines when the output is not a terminal
 _STORY_LINES = 12
 
 
 @dataclass
 class Totals:
-    """What many runs gave together.
+    """The accumulated results of a batch.
 
     Attributes:
-        seeds: how many have been run (once more to compare does not count).
-        failures: seed -> the first promise that did not hold.
-        coverage: situation -> (how often, in how many seeds).
-        compared: how many seeds were run twice.
-        seconds: real ones, of all campaigns that this one resumed.
+        seeds: The number of seeds run, not counting reruns.
+        failures: The one-line failure description for each failed seed.
+        coverage: For each situation, the number of occurrences and the number of seeds that reached it.
+        compared: The number of seeds that were run twice to check determinism.
+        seconds: The elapsed real time, including that of the batches that this one resumed.
     """
 
     seeds: int = 0
@@ -53,7 +53,7 @@ class Totals:
     seconds: float = 0.0
 
     def add(self, report: Report) -> None:
-        """Count what became of a seed."""
+        """Add one seed's report to the totals."""
         self.seeds += 1
         self.steps += report.steps
         self.operations += report.operations
@@ -68,15 +68,16 @@ class Totals:
 
 @dataclass(frozen=True)
 class Plan:
-    """Which seeds to run, and when to stop.
+    """The seeds to run and the conditions for stopping.
 
     Attributes:
-        first, end: seeds from ``first`` up to, not including, ``end``; None = without end.
-        budget: real seconds after which no further seed begins, once ``at_least`` have.
-        compare_every: run every so many seeds twice and compare; 0 = none.
-        keep: where scenarios that fail are written.
-        resume: the file that says how far a campaign came.
-        fail_fast: begin nothing more after a failure.
+        first: The first seed.
+        end: The exclusive upper bound of the seeds, or None to run indefinitely.
+        budget: Real seconds after which no new seed starts, provided that ``at_least`` seeds have started.
+        compare_every: Seeds divisible by this number run twice to check determinism. 0 disables the check.
+        keep: The directory for failing scenarios.
+        resume: The file that stores the batch's progress.
+        fail_fast: Whether to stop starting seeds after the first failure.
     """
 
     first: int
@@ -92,12 +93,12 @@ class Plan:
 
 
 class Campaign:
-    """Runs a plan.
+    """A batch of seeds that runs according to a ``Plan``.
 
     Attributes:
-        totals: what it gave so far.
-        planned: how many seeds it will run at most; None = without end.
-        is_stopped: whether somebody said stop.
+        totals: The results so far.
+        planned: The maximum number of seeds to run, or None if unbounded.
+        is_stopped: Whether ``stop`` has been called.
     """
 
     def __init__(
@@ -107,14 +108,15 @@ class Campaign:
         on_report: Callable[[Report], None] = lambda report: None,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
-        """Take over what an earlier campaign wrote to ``plan.resume``.
+        """Prepare the batch, loading earlier progress from ``plan.resume`` if that file exists.
 
         Args:
-            on_report: called with what became of each seed, soon after.
-            on_tick: called several times a second.
+            on_report: A callback that receives each seed's report.
+            on_tick: A callback invoked several times per second.
 
         Raises:
-            ConfigError: that file is of other options, or no such file; a folder cannot be written.
+            ConfigError: If the resume file is invalid or was written with other options, or if a directory
+                cannot be created.
         """
         self.totals = Totals()
         self.is_stopped = False
@@ -123,9 +125,9 @@ class Campaign:
         self._on_report = on_report
         self._on_tick = on_tick
         self._next = plan.first
-        self._done_above: list[int] = []  # a heap: done, and larger than the smallest that is not
-        self._done_below = plan.first  # all smaller ones are done
-        self._again: list[int] = []  # to be run a second time
+        self._done_above: list[int] = []  # a heap of the finished seeds above _done_below
+        self._done_below = plan.first  # all smaller seeds have finished
+        self._again: list[int] = []  # seeds waiting for their second run
         self._digests: dict[int, int] = {}
         self._began = self._saved = monotonic()
         self._taken = 0
@@ -140,11 +142,11 @@ class Campaign:
         self.planned = None if plan.end is None else max(plan.end - plan.first, 0)
 
     def stop(self) -> None:
-        """Let ``run`` return soon; seeds under way count as not run.  From a signal handler or a callback."""
+        """Make ``run`` return soon, discarding running seeds. Safe to call from a signal handler or callback."""
         self.is_stopped = True
 
     def run(self) -> None:
-        """Run until the plan is done or ``stop`` was called; no process is left afterwards."""
+        """Run until the plan is complete or ``stop`` is called, then stop all worker processes."""
         self._began = monotonic()
         workers: list[Worker] = []
         try:
@@ -231,7 +233,10 @@ class Campaign:
         digest = self._digests.pop(report.seed)
         if digest == report.digest:
             return
-        what = f"not deterministic: the digest was {digest:016x}, and {report.digest:016x} when run again"
+        what = (
+            f"not deterministic: the digest was {digest:016x} on the first run and {report.digest:016x} "
+            "on the second"
+        )
         scenario = self._options.scenario(report.seed).to_json()
         failed = Report(report.seed, failure=what, story=what, scenario=scenario)
         self.totals.failures[report.seed] = what
@@ -247,10 +252,10 @@ class Campaign:
     def _note_time(self) -> None:
         self.totals.seconds = self._earlier_seconds + monotonic() - self._began
 
-    # -- the file to resume from -----------------------------------------------------------------
+    # -- resume file -----------------------------------------------------------------------------
 
     def _save(self) -> None:
-        """Write how far we are, whole or not at all."""
+        """Atomically write the progress to the resume file, if there is one."""
         self._saved = monotonic()
         path = self._plan.resume
         if path is None:
@@ -272,7 +277,7 @@ class Campaign:
         except FileNotFoundError:
             return
         except (OSError, UnicodeDecodeError) as error:
-            raise ConfigError(f"{path} cannot be read: {error}") from error
+            raise ConfigError(f"failed to read {path}: {error}") from error
         try:
             state = json.loads(text)
             options = state["options"]
@@ -281,11 +286,11 @@ class Campaign:
             totals.coverage = {name: (often, seeds) for name, (often, seeds) in totals.coverage.items()}
             below, above = int(state["done_below"]), [int(seed) for seed in state["done_above"]]
         except (ValueError, TypeError, KeyError, AttributeError) as error:
-            raise ConfigError(f"{path} is not a file of `run --resume`: {error!r}") from error
+            raise ConfigError(f"{path} is not a valid resume file: {error!r}") from error
         if options != self._options.words():
             raise ConfigError(
-                f"{path} is of a run with other options ({options.strip() or 'none'}): "
-                f"give the same, or another file"
+                f"{path} was written by a run with other options ({options.strip() or 'none'}). Use the "
+                "same options or a different file"
             )
         self.totals = totals
         self._done_below, self._done_above = max(below, self._plan.first), above
@@ -296,11 +301,11 @@ def _make_folder(folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigError(f"{folder} cannot be made: {error}") from error
+        raise ConfigError(f"failed to create directory {folder}: {error}") from error
 
 
 class Progress:
-    """Shows how far a campaign is: on a terminal in one line that changes, elsewhere in lines."""
+    """A progress display: an updating bar on a terminal, and periodic lines otherwise."""
 
     def __init__(self, options: Options, out: TextIO | None = None) -> None:
         self._options = options
@@ -310,21 +315,21 @@ class Progress:
         self._bar = ""
 
     def report(self, report: Report) -> None:
-        """Tell of a seed that failed."""
+        """Print the report if the seed failed."""
         if not report.failure:
             return
         again = f"--seed {report.seed}{self._options.words()}"
         lines = report.story.rstrip().split("\n")
         described = [line for line in lines if line.strip()][-_STORY_LINES:]
         self._print(
-            f"seed {report.seed} fails: {report.failure}\n"
+            f"seed {report.seed} failed: {report.failure}\n"
             + "".join(f"  | {line}\n" for line in described)
-            + f"  see it:   python -m pyraft.testing replay {again}\n"
+            + f"  replay:   python -m pyraft.testing replay {again}\n"
             + f"  shrink:   python -m pyraft.testing shrink {again}"
         )
 
     def tick(self, campaign: Campaign) -> None:
-        """Show where the campaign is, if it is time to."""
+        """Update the display if the refresh interval has passed."""
         now = monotonic()
         if now - self._shown < (0.2 if self._is_terminal else _LINE_EVERY):
             return
@@ -338,7 +343,7 @@ class Progress:
             self._print(line)
 
     def clear(self) -> None:
-        """Take the bar away."""
+        """Erase the progress bar."""
         if self._bar:
             self._out.write("\r" + " " * len(self._bar) + "\r")
             self._bar = ""
@@ -362,19 +367,19 @@ def _speeds(totals: Totals) -> str:
     seconds = max(totals.seconds, 1e-9)
     steps = totals.steps / max(totals.cpu_seconds, 1e-9)
     return (
-        f"{totals.seeds / seconds:.2f} seeds/s, {totals.virtual_seconds / seconds:.1f} virtual s per real s, "
-        f"{steps:,.0f} steps/s and core"
+        f"{totals.seeds / seconds:.2f} seeds/s, {totals.virtual_seconds / seconds:.1f} virtual s per real "
+        f"s, {steps:,.0f} steps/s per core"
     )
 
 
 def summary(totals: Totals, known: Sequence[str]) -> str:
-    """What a campaign gave, with a table of the situations that it reached."""
-    held = totals.seeds - len(totals.failures)
+    """Format the results of a batch, including a table of the situations that it reached."""
+    passed = totals.seeds - len(totals.failures)
     lines = [
-        f"{totals.seeds} seeds in {totals.seconds:.1f} s: {held} hold, {len(totals.failures)} fail",
+        f"{totals.seeds} seeds in {totals.seconds:.1f} s: {passed} passed, {len(totals.failures)} failed",
         _speeds(totals),
-        f"{totals.steps:,} steps, {totals.virtual_seconds:,.0f} virtual s, {totals.operations:,} operations, "
-        f"{totals.cpu_seconds:.1f} s of processor",
+        f"{totals.steps:,} steps, {totals.virtual_seconds:,.0f} virtual s, {totals.operations:,} "
+        f"operations, {totals.cpu_seconds:.1f} s of CPU time",
     ]
     if totals.compared:
         different = sum(1 for what in totals.failures.values() if what.startswith("not deterministic"))
@@ -405,5 +410,5 @@ def _table(totals: Totals) -> list[str]:
 
 
 def unreached(totals: Totals, known: Sequence[str]) -> list[str]:
-    """The known situations that no seed reached."""
+    """Return the known situations that no seed reached."""
     return [name for name in known if not totals.coverage.get(name, (0, 0))[0]]

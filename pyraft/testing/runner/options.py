@@ -1,4 +1,4 @@
-"""What a command line says about a run, beside its seed: the same words for run, replay and shrink."""
+"""The scenario options shared by the run, replay and shrink commands."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _LASTING = [0.1, 0.5, 2.0, 5.0]
 
 @dataclass(frozen=True)
 class Options:
-    """What is not left to the seed; None = the seed says it.
+    """Overrides for the scenario drawn from a seed. None leaves the choice to the seed.
 
     Attributes:
-        faults: names of kinds, or ("all",), or ("none",).
-        config: ``name=value`` of settings; () with ``default_config`` = all defaults.
+        faults: Fault names, ``("all",)`` or ``("none",)``.
+        config: Settings in the form ``name=value``. An empty tuple selects the defaults.
     """
 
     servers: int | None = None
@@ -37,10 +37,10 @@ class Options:
     fsm: str = ""
 
     def scenario(self, seed: int) -> Scenario:
-        """What runs for ``seed``.
+        """Return the scenario for ``seed`` with these overrides applied.
 
         Raises:
-            ConfigError: something cannot be.
+            ConfigError: If an option is invalid.
         """
         has_episodes = self.faults == (Episodes.name,)
         if self.faults is None:
@@ -53,7 +53,7 @@ class Options:
         if self.faults is not None and not has_episodes:
             changes["faults"] = _faults(self.faults, seed)
             check_go_together([KIND_OF[fault.kind] for fault in changes["faults"]])
-        if self.fsm:  # its commands may be longer
+        if self.fsm:  # Drop the size limits drawn for KvFsm, because the user's commands may be longer.
             changes["config"] = {
                 name: value for name, value in drawn.config.items() if name not in OF_SHORT_COMMANDS
             }
@@ -67,13 +67,13 @@ class Options:
 
     def _clients(self, drawn: Scenario) -> tuple[ClientSpec, ...]:
         if self.clients is not None and self.clients < 0:
-            raise ConfigError(f"clients={self.clients} is not a number of clients: use at least 0")
+            raise ConfigError(f"clients must be at least 0, got {self.clients}")
         count = len(drawn.clients) if self.clients is None else self.clients
         rate = drawn.clients[0].rate if self.rate is None else self.rate
         return (ClientSpec(rate, drawn.clients[0].keys),) * count
 
     def words(self) -> str:
-        """The options as one would type them, with a space in front of each; "" if there are none."""
+        """Format the non-default options as command-line arguments, each preceded by a space."""
         words: list[str] = []
         for name, value in vars(self).items():
             if value is None or value == vars(Options())[name]:
@@ -87,30 +87,32 @@ class Options:
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Let ``parser`` understand what ``read_options`` reads."""
-    group = parser.add_argument_group("what runs (the seed decides what is not given)")
-    group.add_argument("--servers", type=int, help="how many servers, all voters")
-    group.add_argument("--seconds", type=float, default=30.0, help="virtual seconds under faults (30)")
-    group.add_argument("--clients", type=int, help="how many clients")
-    group.add_argument("--rate", type=float, help="operations of each client per virtual second")
-    group.add_argument("--faults", help="all, none, or names with commas: " + ", ".join(KIND_OF))
+    """Add the scenario options to ``parser``."""
+    group = parser.add_argument_group("scenario (omitted options are drawn from the seed)")
+    group.add_argument("--servers", type=int, help="number of servers, all of them voters")
     group.add_argument(
-        "--config", help="default, or settings with commas: heartbeat_timeout=0.3,pre_vote=false"
+        "--seconds", type=float, default=30.0, help="virtual seconds to run with faults (default: 30)"
     )
-    group.add_argument("--policy", help="which thread runs next: random, sticky or priority")
-    group.add_argument("--preempt-lines", type=float, help="probability of a switch at each line")
+    group.add_argument("--clients", type=int, help="number of clients")
+    group.add_argument("--rate", type=float, help="operations per client per virtual second")
+    group.add_argument("--faults", help="all, none, or a comma-separated list of: " + ", ".join(KIND_OF))
+    group.add_argument(
+        "--config", help="default, or comma-separated settings such as heartbeat_timeout=0.3,pre_vote=false"
+    )
+    group.add_argument("--policy", help="thread scheduling policy: random, sticky or priority")
+    group.add_argument("--preempt-lines", type=float, help="probability of a thread switch at each line")
     group.add_argument(
         "--fsm",
         default="",
-        help="module:Class of your state machine; a function draw_command(rng) of it makes its commands",
+        help="your state machine as module:Class; its static method draw_command(rng) generates the commands",
     )
 
 
 def read_options(arguments: argparse.Namespace) -> Options:
-    """What the command line said.
+    """Build and validate the options from parsed arguments.
 
     Raises:
-        ConfigError: something cannot be.
+        ConfigError: If an option is invalid.
     """
     config = arguments.config
     options = Options(
@@ -136,7 +138,8 @@ def _faults(names: tuple[str, ...], seed: int) -> tuple[FaultSpec, ...]:
     if names == ("none",):
         return ()
     rng = Random(f"rates/{seed}")
-    every = [15.0, 30.0, 60.0] if names == ("all",) else [3.0, 8.0, 20.0]  # or nothing else would happen
+    # With all faults enabled, use longer intervals so that the cluster can still make progress.
+    every = [15.0, 30.0, 60.0] if names == ("all",) else [3.0, 8.0, 20.0]
     rates = {kind.name: (rng.choice(every), rng.choice(_LASTING)) for kind in KINDS}
     if names == ("all",):
         return tuple(FaultSpec(name, *rates[name]) for name in rates)
@@ -148,7 +151,7 @@ def _faults(names: tuple[str, ...], seed: int) -> tuple[FaultSpec, ...]:
 def _setting(text: str) -> tuple[str, Any]:
     name, equals, value = text.partition("=")
     if not equals:
-        raise ConfigError(f"config: {text!r} is not name=value")
+        raise ConfigError(f"config: expected name=value, got {text!r}")
     if value in ("true", "false"):
         return name, value == "true"
     for kind in (int, float):
@@ -156,4 +159,4 @@ def _setting(text: str) -> tuple[str, Any]:
             return name, kind(value)
         except ValueError:
             pass
-    raise ConfigError(f"config: {value!r} in {text!r} is neither a number nor true or false")
+    raise ConfigError(f"config: {name} must be a number, true or false, got {value!r}")

@@ -1,14 +1,14 @@
-"""One run again, told as a story: what happened when, on whom.
+"""Replays a scenario as an event trace or as a sequence diagram.
 
-The story of a run as text: a column for each server, time downwards, messages as arrows.
+The diagram has one column per server. Time runs downward, and messages are arrows::
 
     0.3587  |                    * is Candidate t2    |
     0.3588  |<---vote? t2 #1/t1--|                    |
-    0.3589  [ballot t2 for n2]   |                    |
+    0.3589  [state t2 vote n2]   |                    |
 
-``x`` at the end of an arrow: the message never arrives.  ``m12``: what is sent here arrives further
-down.  Heartbeats and empty appends are left out, and of a long story all but its end and what
-led to it.
+An arrow that ends in ``x`` is a lost message. A label such as ``m12`` links a send to its arrival further
+down. Heartbeats and empty appends are omitted. A long run is shortened to its final rows and the key events
+that precede them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ..checkers.linearizability import Operation
 from ..harness.trace import Event, Message, ReachedStep, Recorder
 from ..scenario import RunResult, Scenario, run_scenario
 
-_TIME = 11  # characters
+_TIME = 11  # width of the time column, in characters
 _NARROWEST = 22
 _WIDEST = 34
 _LINE = 118
@@ -34,17 +34,18 @@ def replay(
     messages: bool = False,
     until_step: int | None = None,
 ) -> RunResult:
-    """Run ``scenario`` and tell line by line what happened; the last line says how it ended.
+    """Run ``scenario``, then output its events line by line, followed by the outcome.
 
     Args:
-        messages: tell of messages and disk writes too.
-        until_step: stop there, and tell where every server stands.
+        emit: A callback that receives each line.
+        messages: Whether to include messages and disk writes.
+        until_step: A step at which to stop and output the state of every server.
     """
     recorder = Recorder(until_step)
     result = run_scenario(scenario, fsm, recorder)
     tell(headline(scenario))
     if recorder.dropped:
-        tell(f"(the first {recorder.dropped} events were not kept)")
+        tell(f"(the first {recorder.dropped} events were discarded)")
     for event in recorder.events:
         line = _line(event, messages)
         if line:
@@ -55,7 +56,7 @@ def replay(
 
 
 def story(scenario: Scenario, fsm: Callable[[], FSM] | None = None, most_rows: int = 90) -> list[str]:
-    """The run of ``scenario`` as a diagram of who sent what to whom, and how it ended."""
+    """Run ``scenario`` and return the lines of its sequence diagram, followed by the outcome."""
     recorder = Recorder()
     result = run_scenario(scenario, fsm, recorder)
     servers = [f"n{number}" for number in range(1, scenario.servers + 1)]
@@ -64,11 +65,11 @@ def story(scenario: Scenario, fsm: Callable[[], FSM] | None = None, most_rows: i
 
 
 def headline(scenario: Scenario) -> str:
-    """The scenario in a line."""
+    """Return a one-line summary of the scenario."""
     faults = ", ".join(spec.kind for spec in scenario.faults if spec.only != ()) or "none"
     policy = replace(scenario, calm=()).make_policy()
-    calm = f", {len(scenario.calm)} calm stretches" if scenario.calm else ""
-    lines = f", lines {scenario.preempt_lines:g}" if scenario.preempt_lines else ""
+    calm = f", {len(scenario.calm)} ranges without preemption" if scenario.calm else ""
+    lines = f", line preemption {scenario.preempt_lines:g}" if scenario.preempt_lines else ""
     return (
         f"seed {scenario.seed}: {scenario.servers} servers, {scenario.seconds:g} virtual s, "
         f"{len(scenario.clients)} clients, {policy!r}{calm}{lines}, faults: {faults}"
@@ -76,17 +77,17 @@ def headline(scenario: Scenario) -> str:
 
 
 def ending(result: RunResult) -> list[str]:
-    """How a run ended: what did not hold, and where everybody stood; or that all held."""
+    """Return the lines that describe a run's outcome, including the servers' states if it failed."""
     failure = result.failure
     moment = f"at {result.virtual_seconds:.6f} virtual s, step {result.steps}, digest {result.digest:016x}"
     if failure is None:
-        return [f"holds, {moment}"]
+        return [f"passed {moment}"]
     notes = [note.split("\nlatest events:")[0] for note in getattr(failure, "__notes__", [])]
     if isinstance(failure, ReachedStep):
         return [str(failure).rstrip(), *notes]
     cause = failure.__cause__
-    because = [f"because of {type(cause).__name__}: {cause}"] if cause is not None else []
-    return [f"FAILS {moment}", f"{type(failure).__name__}: {failure}", *because, *notes]
+    because = [f"caused by {type(cause).__name__}: {cause}"] if cause is not None else []
+    return [f"FAILED {moment}", f"{type(failure).__name__}: {failure}", *because, *notes]
 
 
 def _line(event: Event, messages: bool) -> str:
@@ -118,7 +119,7 @@ class _Row:
     order: float
     text: str
     is_turn: bool
-    """Whether it stays where the story is shortened: roles, faults, crashes."""
+    """Whether the row is kept when the diagram is shortened, as role changes, faults and crashes are."""
 
 
 def diagram(
@@ -127,11 +128,11 @@ def diagram(
     history: Sequence[Operation] = (),
     most_rows: int = 90,
 ) -> list[str]:
-    """The lines of a diagram.
+    """Return the lines of a sequence diagram.
 
     Args:
-        history: what clients did, to be told where it happened.
-        most_rows: about how many lines at most, beside the longest ones of a failure.
+        history: Client operations to show among the events.
+        max_rows: The approximate maximum number of rows.
     """
     drawing = _Drawing(servers)
     rows = drawing.rows([event for event in events if _matters(event)])
@@ -153,7 +154,7 @@ def _shortened(rows: list[_Row], most: int) -> list[_Row]:
     end = rows[-(most * 2 // 3) :]
     before = rows[: len(rows) - len(end)]
     turns = [row for row in before if row.is_turn][-(most // 3) :]
-    gap = f"{'':{_TIME}}... {len(before) - len(turns)} lines left out up to here, all but the turns above ..."
+    gap = f"{'':{_TIME}}... {len(before) - len(turns)} lines omitted; only key events are shown above ..."
     return [*turns, _Row(0.0, 0.0, gap, False), *end]
 
 
@@ -180,7 +181,7 @@ class _Drawing:
         return drawn
 
     def _busy_places(self, events: Sequence[Event]) -> dict[str, list[int]]:
-        """Where each server does something that is shown, beside sending."""
+        """Return, for each server, the numbers of its displayed events other than sends."""
         busy: dict[str, list[int]] = {server: [] for server in self._servers}
         for event in events:
             if event.kind != "sent" and event.server:
@@ -188,7 +189,9 @@ class _Drawing:
         return busy
 
     def _is_direct(self, message: Message, busy: dict[str, list[int]]) -> bool:
-        """Whether one arrow can stand for sending and arrival: its sender does nothing in between."""
+        """Return whether one arrow can show both send and arrival, because the sender does nothing in
+        between.
+        """
         sent, arrived = message.sent[1], message.arrived[0][1]
         return not any(sent < place < arrived for place in busy[message.src])
 
@@ -196,14 +199,14 @@ class _Drawing:
         if not message.arrived:
             return [self._row(event, self._arrow(message, message.words, lost=True))]
         if self._is_direct(message, busy):
-            return []  # the arrow is drawn where it arrives
+            return []  # the arrow is drawn at the arrival
         words = f"o m{message.number} to {message.dst}: {message.words}"
         return [self._row(event, self._beside(message.src, words))]
 
     def _arrival(self, event: Event, message: Message, busy: dict[str, list[int]]) -> _Row:
         words = message.words
         if event.place != message.arrived[0][1]:
-            words = f"again m{message.number} {words}"
+            words = f"duplicate m{message.number} {words}"
         elif not self._is_direct(message, busy):
             words = f"m{message.number} {words}"
         return self._row(event, self._arrow(message, words))
@@ -228,7 +231,7 @@ class _Drawing:
         return self._servers.index(server) * self._width
 
     def _beside(self, server: str, words: str) -> str:
-        """A row with ``words`` in a server's column; long ones run over those to the right."""
+        """Return a row with text in a server's column. Long text overwrites the columns to its right."""
         line = list(self._lifelines())
         column = self._column(server)
         line[column : column + len(words)] = words[: _LINE - _TIME - column]

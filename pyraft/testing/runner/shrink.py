@@ -1,9 +1,9 @@
-"""Makes a scenario that fails as small as it can, as long as it breaks the same promise.
+"""Minimizes a failing scenario while preserving the invariant that it violates.
 
-In this order, again and again until nothing more can go: what comes after the failure, kinds of
-faults, servers (which makes every later try cheaper), single strikes, clients, single operations,
-settings, and choices of the schedule, where the thread that runs just goes on.  Every draw has a
-stream of its own, so what is left stays what it was.
+Each round tries to remove, in this order: the time after the failure, fault kinds, servers (which makes all
+later attempts cheaper), individual injections, clients, individual operations, settings, and thread switches.
+Rounds repeat until one removes nothing, up to ``_MAX_ROUNDS``. Every random draw has its own stream, so
+removing one part leaves the others unchanged.
 """
 
 from __future__ import annotations
@@ -17,21 +17,22 @@ from ...errors import ConfigError
 from ...fsm import FSM
 from ..scenario import RunResult, Scenario, run_scenario
 
-_FINEST = 6  # the schedule is tried in halves, quarters, ... of 2 ** -6
-_FOREVER = 10**9  # more decisions than any run takes
+_FINEST = 6  # bisect the schedule down to ranges of 2 ** -6 of its length
+_FOREVER = 10**9  # more decisions than any run makes
 _ROUNDS = 3
-_SHORT = 0.1  # virtual seconds that are not worth cutting
+_SHORT = 0.1  # virtual seconds; shorter runs are not worth truncating
 _T = TypeVar("_T")
 
 
 @dataclass
 class Shrunk:
-    """What is left.
+    """The result of shrinking.
 
     Attributes:
-        result: of its run.
-        tries: how many runs it took.
-        is_done: False if time was up before nothing more could go.
+        scenario: The smallest failing scenario found.
+        result: The result of running that scenario.
+        tries: The number of runs performed.
+        is_done: False if the time limit interrupted the search.
     """
 
     scenario: Scenario
@@ -50,14 +51,14 @@ def shrink(
     seconds: float = 300.0,
     tell: Callable[[str], None] = lambda line: None,
 ) -> Shrunk:
-    """The smallest scenario found that fails as ``scenario`` does.
+    """Search for the smallest scenario that fails in the same way as ``scenario``.
 
     Args:
-        seconds: real ones, after which the smallest so far is taken.
-        tell: is given a line for every step that made it smaller.
+        seconds: The real time limit, after which the smallest scenario so far is returned.
+        emit: A callback that receives a progress line for each reduction.
 
     Raises:
-        ConfigError: nothing fails.
+        ConfigError: If the scenario does not fail.
     """
     return _Shrinker(scenario, fsm, seconds, tell).run()
 
@@ -76,12 +77,12 @@ class _Shrinker:
         self._tries = 1
         self._best = scenario
         self._result = run_scenario(scenario, fsm)
-        self._promise = self._result.promise
-        if not self._promise:
-            raise ConfigError(f"seed {scenario.seed} holds: there is nothing to shrink")
+        self._invariant = self._result.invariant
+        if not self._invariant:
+            raise ConfigError(f"seed {scenario.seed} passes, so there is nothing to shrink")
 
     def run(self) -> Shrunk:
-        self._tell(f"fails by {self._promise!r}: {size_words(self._best, self._result)}")
+        self._tell(f"fails with {self._invariant!r}: {size_words(self._best, self._result)}")
         is_done = False
         try:
             for _ in range(_ROUNDS):
@@ -101,21 +102,21 @@ class _Shrinker:
                     break
             is_done = True
         except _TimeIsUp:
-            self._tell("time is up")
+            self._tell("time limit reached")
         return Shrunk(self._best, self._result, self._tries, is_done)
 
-    # -- parts -----------------------------------------------------------------------------------
+    # -- reductions ------------------------------------------------------------------------------
 
     def _cut_tail(self) -> None:
         ends = self._result.virtual_seconds
         if ends < self._best.seconds:
-            self._try("tail", seconds=ends + 0.001)
+            self._try("duration", seconds=ends + 0.001)
             return
         whole = self._best.seconds
         if whole < _SHORT:
             return
         for share in (0.1, 0.2, 0.35, 0.5, 0.7, 0.85):
-            if self._try("tail", seconds=whole * share):
+            if self._try("duration", seconds=whole * share):
                 return
 
     def _drop_kinds(self) -> None:
@@ -131,13 +132,13 @@ class _Shrinker:
         def only(kept: Sequence[tuple[int, int]]) -> bool:
             strikes = {number: tuple(s for n, s in kept if n == number) for number in range(len(faults))}
             return self._try(
-                "strikes", faults=tuple(replace(spec, only=strikes[n]) for n, spec in enumerate(faults))
+                "injections", faults=tuple(replace(spec, only=strikes[n]) for n, spec in enumerate(faults))
             )
 
         struck = list(self._result.strikes)
-        if struck and self._try_equal("strikes that happened", only, struck):
+        if struck and self._try_equal("injections that occurred", only, struck):
             self._minimize(struck, only)
-            self._drop_kinds()  # of which no strike is left
+            self._drop_kinds()  # drop the kinds that have no injections left
 
     def _drop_clients(self) -> None:
         clients = self._best.clients
@@ -150,7 +151,7 @@ class _Shrinker:
 
         self._minimize([n for n, spec in enumerate(clients) if spec.only != ()], only)
         while self._best.clients and self._best.clients[-1].only == ():
-            if not self._try("silent clients", clients=self._best.clients[:-1]):
+            if not self._try("idle clients", clients=self._best.clients[:-1]):
                 break
 
     def _drop_operations(self) -> None:
@@ -168,7 +169,7 @@ class _Shrinker:
             for operation in range(1, last + 1)
             if spec.only is None or operation in spec.only
         ]
-        if begun and self._try_equal("operations that were begun", only, begun):
+        if begun and self._try_equal("operations that were started", only, begun):
             self._minimize(begun, only)
 
     def _drop_servers(self) -> None:
@@ -178,7 +179,7 @@ class _Shrinker:
 
     def _drop_settings(self) -> None:
         if self._best.preempt_lines:
-            self._try("switches between lines", preempt_lines=0.0)
+            self._try("line preemption", preempt_lines=0.0)
         if self._best.policy != "random":
             self._try("policy", policy="random", policy_parameters={})
         if self._best.config and not self._try("settings", config={}):
@@ -188,7 +189,7 @@ class _Shrinker:
     def _calm_schedule(self) -> None:
         if self._best.calm:
             return
-        if self._try("schedule choices", calm=((0, _FOREVER),)):
+        if self._try("thread switches", calm=((0, _FOREVER),)):
             return
         decisions = 2 * self._result.steps
         self._calm(0, decisions // 2, 1)
@@ -196,17 +197,17 @@ class _Shrinker:
 
     def _calm(self, first: int, end: int, depth: int, until: int | None = None) -> None:
         stretches = _joined([*self._best.calm, (first, end)])
-        if self._try("schedule choices", calm=stretches) or depth >= _FINEST:
+        if self._try("thread switches", calm=stretches) or depth >= _FINEST:
             return
         middle = (first + (end if until is None else until)) // 2
         if first < middle < end:
             self._calm(first, middle, depth + 1)
             self._calm(middle, end, depth + 1, until)
 
-    # -- tools -----------------------------------------------------------------------------------
+    # -- helpers ---------------------------------------------------------------------------------
 
     def _minimize(self, items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> None:
-        """Leave out as many as possible (ddmin: Zeller and Hildebrandt, 2002), beginning with all."""
+        """Remove as many items as possible, first trying all of them (ddmin: Zeller and Hildebrandt, 2002)."""
         left = list(items)
         if not left or fails([]):
             return
@@ -224,17 +225,17 @@ class _Shrinker:
                 parts = min(2 * parts, len(left))
 
     def _try_equal(self, what: str, only: Callable[[Sequence[_T]], bool], items: Sequence[_T]) -> bool:
-        """Name what happened anyway, which changes nothing; False if it does all the same."""
+        """Restrict the scenario to the items that occurred, and return whether it still fails the same way."""
         if only(items):
             return True
-        self._tell(f"naming the {what} changes the failure: they stay")
+        self._tell(f"restricting the run to the {what} changes the failure; not reducing them")
         return False
 
     def _try(self, what: str, **changes: object) -> bool:
-        """Whether the scenario fails the same way with ``changes``; then it is the best so far."""
+        """Apply ``changes`` and keep the result if it fails the same way. Return whether it was kept."""
         try:
             candidate: Scenario = replace(self._best, **changes)  # type: ignore[arg-type]
-        except ConfigError:  # as one timeout without those that it has to fit
+        except ConfigError:  # for example, a timeout that conflicts with the default of another
             return False
         if candidate == self._best:
             return False
@@ -242,10 +243,10 @@ class _Shrinker:
             raise _TimeIsUp
         self._tries += 1
         result = run_scenario(candidate, self._fsm)
-        if result.promise != self._promise:
+        if result.invariant != self._invariant:
             return False
         self._best, self._result = candidate, result
-        self._tell(f"{self._tries:5} runs, fewer {what}: {size_words(candidate, result)}")
+        self._tell(f"{self._tries:5} runs, reduced {what}: {size_words(candidate, result)}")
         return True
 
 
@@ -260,7 +261,7 @@ def _joined(stretches: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]
 
 
 def size_of(scenario: Scenario, result: RunResult) -> dict[str, float]:
-    """How large a scenario is, by what can be left out of it."""
+    """Return a scenario's size in each dimension that shrinking can reduce."""
     strikes = len(result.strikes)
     operations = sum(
         last if spec.only is None else sum(1 for number in spec.only if number <= last)
@@ -270,12 +271,12 @@ def size_of(scenario: Scenario, result: RunResult) -> dict[str, float]:
         "servers": scenario.servers,
         "virtual s": round(result.virtual_seconds, 3),
         "fault kinds": len(scenario.faults),
-        "strikes": strikes,
+        "injections": strikes,
         "operations": operations,
         "steps": result.steps,
     }
 
 
 def size_words(scenario: Scenario, result: RunResult) -> str:
-    """The size in a line."""
+    """Return a one-line summary of a scenario's size."""
     return ", ".join(f"{number:g} {what}" for what, number in size_of(scenario, result).items())

@@ -1,4 +1,7 @@
-"""A process that runs one seed at a time: a core each, and a crash or a hang costs one seed only."""
+"""Worker processes that run one seed at a time.
+
+Each worker uses one CPU core, and a crash or a hang affects only the seed that it is running.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,13 @@ from .options import Options
 
 @dataclass(frozen=True)
 class Report:
-    """What became of one seed.
+    """The result of running one seed.
 
     Attributes:
-        cpu_seconds: of the worker's processor.
-        failure: "" if all promises held, else the first one that did not.
-        story: the failure with everything that describes it.
-        scenario: as text, if it failed.
+        cpu_seconds: The CPU time that the worker used.
+        failure: A one-line description of the failure, or "" if the seed passed.
+        details: The failure with its traceback and notes.
+        scenario: The scenario as JSON, if the seed failed.
     """
 
     seed: int
@@ -44,17 +47,17 @@ class Report:
 
 
 def usable_cpus() -> int:
-    """How many CPUs this process may use."""
+    """Return the number of CPUs that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 class Worker:
-    """One process.
+    """A handle to a worker process.
 
     Attributes:
-        connection: ready when there is a report, or when the process has died.
-        seed: what it runs now, None if it waits for work.
-        again: whether that is the second run, to compare.
+        connection: The pipe to the process. It becomes readable when a report arrives or the process dies.
+        seed: The seed that is running, or None if the worker is idle.
+        is_rerun: Whether the seed is running a second time, to check determinism.
     """
 
     def __init__(self, number: int, options: Options, hang_after: float) -> None:
@@ -63,7 +66,8 @@ class Worker:
         self.again = False
         self._options = options
         self._hang_after = hang_after
-        context = get_context("spawn")  # a fork would copy the batons of simulations that ran here
+        # A fork would copy this process's idle simulation workers and their locks, but not their threads.
+        context = get_context("spawn")
         self.connection, theirs = context.Pipe()
         self._process = context.Process(
             target=_work, args=(theirs, number, options, hang_after), name=f"pyraft-sim-{number}", daemon=True
@@ -72,19 +76,22 @@ class Worker:
         theirs.close()
 
     def run(self, seed: int, again: bool = False) -> None:
-        """Begin with ``seed``."""
+        """Start running ``seed``."""
         self.seed, self.again = seed, again
         self.connection.send(seed)
 
     def report(self) -> Report:
-        """What the process says about its seed; waits for it.  If it has died, that is the failure."""
+        """Wait for the current seed's report. If the process has died, return a report of that failure."""
         seed, self.seed = self.seed, None
         assert seed is not None
         try:
             report: Report = self.connection.recv()
         except (EOFError, OSError):
             self._process.join(10)
-            what = f"the process died with exit code {self._process.exitcode} (or hung: see its stacks above)"
+            what = (
+                f"the worker process died with exit code {self._process.exitcode} (if it hung, see its "
+                "stack traces above)"
+            )
             return Report(seed, failure=what, story=what, scenario=self._options.scenario(seed).to_json())
         return report
 
@@ -93,12 +100,12 @@ class Worker:
         return self._process.is_alive()
 
     def renewed(self) -> Worker:
-        """Another process in place of this one."""
+        """Kill this worker and return a replacement."""
         self.end()
         return Worker(self.number, self._options, self._hang_after)
 
     def end(self) -> None:
-        """End the process, whatever it does."""
+        """Kill the process and release its resources."""
         self.connection.close()
         self._process.kill()
         self._process.join()
@@ -106,15 +113,18 @@ class Worker:
 
 
 def _work(connection: Connection[Any, Any], number: int, options: Options, hang_after: float) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal sends it to all; the parent ends this
+    # Ctrl-C reaches the entire process group. The parent is responsible for stopping this process.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    logging.disable(logging.WARNING)  # errors are judged
+    logging.disable(logging.WARNING)  # keep errors enabled, because the checker inspects them
     if hasattr(os, "sched_setaffinity"):
         cpus = sorted(os.sched_getaffinity(0))
-        os.sched_setaffinity(0, {cpus[number % len(cpus)]})  # or two simulations might share one
+        # Give each worker its own CPU, or two simulations might pin themselves to the same one.
+        os.sched_setaffinity(0, {cpus[number % len(cpus)]})
     gc.collect()
-    gc.freeze()  # what was imported needs no looking through after every seed
-    gc.disable()  # each seed ends with a collection; others would look through all that it has made so far
+    gc.freeze()  # exclude imported objects from the collection after each seed
+    # Each seed ends with a collection. Automatic ones would only rescan the seed's live objects.
+    gc.disable()
     while True:
         try:
             seed = connection.recv()
@@ -130,7 +140,7 @@ def _work(connection: Connection[Any, Any], number: int, options: Options, hang_
 
 
 def run_seed(scenario: Scenario) -> Report:
-    """Run a scenario and say what became of it."""
+    """Run a scenario and return its report."""
     began, cpu_began = perf_counter(), process_time()
     result = run_scenario(scenario)
     failure = result.failure
@@ -150,6 +160,6 @@ def run_seed(scenario: Scenario) -> Report:
 
 
 def describe(failure: Exception) -> str:
-    """The failure in a line."""
+    """Return a one-line description of a failure."""
     line = str(failure).split("\n", 1)[0]
     return line if type(failure).__name__ == "Violation" else f"{type(failure).__name__}: {line}"

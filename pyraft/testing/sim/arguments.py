@@ -1,4 +1,4 @@
-"""What users pass to the simulator, refused at once if it makes no sense."""
+"""Validation of the arguments that users pass to the simulator."""
 
 from __future__ import annotations
 
@@ -13,113 +13,82 @@ from .policies import Policy
 
 
 def check_seconds(what: str, seconds: Any, *, most: float = 1e9) -> None:
-    """Refuse what is no duration from 0 to ``most``.
-
-    Raises:
-        ConfigError: it is not.
-    """
+    """Raise ConfigError unless ``seconds`` is a number between 0 and ``maximum``."""
     if type(seconds) in (float, int) and 0 <= seconds <= most:
-        return  # at once: every slice of a run comes here
+        return  # Fast path: every time slice of a run calls this function.
     is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
     if not is_number or isnan(seconds) or not 0 <= seconds <= most:
-        raise ConfigError(f"{what}={seconds!r} is not a number of seconds from 0 on: use for example 5")
+        raise ConfigError(f"{what} must be between 0 and {most:g} seconds, got {seconds!r}")
 
 
 def check_count(what: str, number: Any, example: int) -> None:
-    """Refuse what is no whole number from 1 on.
-
-    Raises:
-        ConfigError: it is not.
-    """
+    """Raise ConfigError unless ``number`` is a positive integer."""
     if isinstance(number, bool) or not isinstance(number, int) or number < 1:
-        raise ConfigError(f"{what}={number!r} is not a whole number above 0: use for example {example}")
+        raise ConfigError(f"{what} must be a positive integer such as {example}, got {number!r}")
 
 
 def check_rate(rate: Any) -> None:
-    """Refuse what is no number of operations a second.
-
-    Raises:
-        ConfigError: it is not.
-    """
+    """Raise ConfigError unless ``rate`` is a positive, finite number."""
     is_number = isinstance(rate, int | float) and not isinstance(rate, bool)
     if not is_number or not 0 < rate < inf:
-        raise ConfigError(f"rate={rate!r} is not above 0: how many operations a second?  Use for example 20")
+        raise ConfigError(f"rate must be a positive number of operations per second, got {rate!r}")
 
 
 def check_probability(what: str, probability: Any) -> None:
-    """Refuse what is no number from 0 to 1.
-
-    Raises:
-        ConfigError: it is not.
-    """
+    """Raise ConfigError unless ``probability`` is a number between 0 and 1."""
     is_number = isinstance(probability, int | float) and not isinstance(probability, bool)
     if not is_number or not 0 <= probability <= 1:
-        raise ConfigError(f"{what}={probability!r} is not a probability: use for example 0.01")
+        raise ConfigError(f"{what} must be a probability between 0 and 1, got {probability!r}")
 
 
 def check_callable(what: str, function: Any, returns: str) -> None:
-    """Refuse what cannot be called.
-
-    Raises:
-        ConfigError: it cannot.
-    """
+    """Raise ConfigError unless ``function`` is callable."""
     if not callable(function):
-        raise ConfigError(f"{what}={function!r} is not callable: pass a function that returns {returns}")
+        raise ConfigError(f"{what} must be a function that returns {returns}, got {function!r}")
 
 
 def check_command(command: Any) -> None:
-    """Refuse what no state machine can be given.
-
-    Raises:
-        ConfigError: it is neither bytes nor a Log with a command.
-    """
+    """Raise ConfigError unless ``command`` is bytes or a ``Log`` of type ``COMMAND``."""
     if not isinstance(command, bytes | Log) or (
         isinstance(command, Log) and command.type is not LogType.COMMAND
     ):
-        raise ConfigError(
-            f"command={command!r} is not bytes: encode it, or pass a Log with data and extensions"
-        )
+        raise ConfigError(f"command must be bytes or a Log of type COMMAND, got {command!r}")
 
 
 def check_cluster(servers: Any, seed: Any, fsm: Any, config: Any, policy: Any, preempt_lines: Any) -> None:
-    """Refuse what no ``SimCluster`` can be made of.
-
-    Raises:
-        ConfigError: one of the arguments is invalid.
-    """
+    """Raise ConfigError if any of these ``SimCluster`` arguments is invalid."""
     if isinstance(servers, bool) or not isinstance(servers, int) or servers < 1:
-        raise ConfigError(f"servers={servers!r} is not a number of servers: use for example 5")
+        raise ConfigError(f"servers must be a positive integer, got {servers!r}")
     if isinstance(seed, bool) or not isinstance(seed, int):
-        raise ConfigError(f"seed={seed!r} is not a whole number: use for example 7")
+        raise ConfigError(f"seed must be an integer, got {seed!r}")
     if config is not None and not isinstance(config, Config):
-        raise ConfigError(f"config={config!r} is not a pyraft.Config: leave it out for the defaults")
+        raise ConfigError(f"config must be a pyraft.Config, or None for the defaults, got {config!r}")
     if policy is not None and not isinstance(policy, Policy):
         raise ConfigError(
-            f"policy={policy!r} is not a Policy: use an instance of a class in pyraft.testing.sim_policies"
+            f"policy must be an instance of a class in pyraft.testing.sim.policies, got {policy!r}"
         )
     check_probability("preempt_lines", preempt_lines)
     check_fsm_factory(fsm)
 
 
 def check_fsm_factory(fsm: Any) -> None:
-    """Refuse what makes no state machine.
+    """Check that ``fsm`` creates a new state machine on every call.
 
     Raises:
-        ConfigError: ``fsm()`` fails, or gives something else, or the same object twice.
+        ConfigError: If ``fsm()`` fails, does not return an ``FSM``, or returns the same object twice.
     """
     if isinstance(fsm, FSM):
-        raise ConfigError(f"fsm={fsm!r} is a state machine: pass its class, or a function that makes one")
+        raise ConfigError(f"fsm must be a state machine class or factory function, got the instance {fsm!r}")
     try:
         made = [fsm(), fsm()]
     except Exception as error:
         raise ConfigError(
-            f"fsm={fsm!r} cannot be built: {error!r}; it must be callable without arguments"
+            f"fsm must be callable without arguments, but calling {fsm!r} raised {error!r}"
         ) from error
     if not isinstance(made[0], FSM):
-        raise ConfigError(
-            f"fsm={fsm!r} made {made[0]!r}, which is not an instance of a subclass of pyraft.FSM"
-        )
+        raise ConfigError(f"fsm must return an instance of pyraft.FSM, but {fsm!r} returned {made[0]!r}")
     if made[0] is made[1]:
         raise ConfigError(
-            f"fsm={fsm!r} returned the same object twice: every start of every server needs a new one"
+            f"fsm must return a new state machine for each server start, but {fsm!r} returned the same "
+            "object twice"
         )

@@ -1,15 +1,15 @@
-"""Refuses real time, real threads and real chance inside a simulation.
+"""The determinism guard, which rejects real time, threads and randomness inside a simulation.
 
-They would make a run differ from the next one of the same seed, or block where the scheduler
-cannot see it.  While simulated tasks run, guards stand in front of the functions below; the rest
-of the process goes through them unhindered, and so do ``logging``, imports, the simulator itself
-and the standard library on its own account.
+These would make two runs of the same seed differ, or block a task without the scheduler's knowledge. While
+simulated tasks run, the functions listed in ``_PATCHES`` are replaced with guards. The guards allow calls
+from other threads, from ``logging``, from imports, from the simulator itself, and calls that the standard
+library makes for its own purposes.
 
-What is guarded is an attribute of a module or class.  A name bound earlier (``from time import
-time``) is guarded as well in the module of a state machine given to ``SimCluster``, but not in
-the modules that this one imports; and nobody sees ``datetime.now()``, a lock made outside that is
-acquired inside, or a call out of an extension module.  What blocks is found by the scheduler's
-watch; a state machine that is not deterministic, by the judge that compares the servers' states.
+A guard replaces an attribute of a module or class. Names bound earlier (``from time import time``) are also
+guarded in the module that defines the state machine, but not in the modules that it imports. The guards
+cannot detect ``datetime.now()``, a lock that was created outside the simulation, or calls from extension
+modules. The scheduler's watchdog catches those that block, and the checker that compares the servers' states
+catches a nondeterministic state machine.
 """
 
 from __future__ import annotations
@@ -31,31 +31,31 @@ from typing import Any, Protocol
 
 
 class Simulated(Protocol):
-    """What runs on a simulated thread."""
+    """The task that runs on a simulated thread, as seen by the guards."""
 
     @property
     def killed(self) -> bool:
-        """Whether its server has crashed."""
+        """Whether the task's server has crashed."""
 
     def refuse(self, why: str) -> None:
-        """Raise what says ``why``, unless it does not matter any more."""
+        """Raise an error with the given message, unless the task has been killed."""
 
 
 _TIME = (
-    "real time differs from run to run: a state machine takes the time from the command or from "
-    "log.appended_at, everything else from Runtime.now() of the Runtime it was given"
+    "real time differs between runs. In a state machine, take the time from the command or from "
+    "log.appended_at; elsewhere, use Runtime.now()"
 )
 _WAITING = (
-    "it blocks the whole simulation: wait by the Runtime (signal, inbox); to be slow, use the faults "
-    "SlowFsm and SlowDisk"
+    "this call blocks the entire simulation. Wait on a Runtime signal or inbox instead; to simulate "
+    "slowness, use the SlowFsm and SlowDisk faults"
 )
 _THREADS = (
-    "the scheduler cannot see it: threads, locks and queues come from the Runtime (spawn, lock, signal, "
-    "inbox), and a state machine, which one thread calls, needs none"
+    "the scheduler cannot control real threads, locks or queues. Create them with the Runtime (spawn, "
+    "lock, signal, inbox); a state machine is called by a single thread and does not need them"
 )
 _CHANCE = (
-    "it differs from run to run: a state machine takes random numbers from the command, or from a "
-    "random.Random whose seed comes from there; everything else from Runtime.random()"
+    "unseeded random numbers differ between runs. In a state machine, take them from the command or from a "
+    "random.Random seeded from the command; elsewhere, use Runtime.random()"
 )
 
 _HELPERS = (
@@ -69,23 +69,23 @@ _HELPERS = (
     "multiprocessing",
     "sched",
 )
-"""Modules of the standard library that do it for whoever called them."""
+"""Standard library modules that act on behalf of their caller. A guarded call is attributed to that caller."""
 
 _simulated: dict[int, Simulated] = {}
 
 
 def watch_thread(task: Simulated) -> None:
-    """The current thread runs ``task`` from now on."""
+    """Register the current thread as running ``task``, so that the guards apply to it."""
     _simulated[get_ident()] = task
 
 
 def unwatch_thread() -> None:
-    """The current thread is a real one again."""
+    """Stop applying the guards to the current thread."""
     _simulated.pop(get_ident(), None)
 
 
 def simulated() -> Simulated | None:
-    """What the current thread runs; None on a real one."""
+    """Return the task that the current thread runs, or None outside a simulation."""
     return _simulated.get(get_ident())
 
 
@@ -94,7 +94,7 @@ def _without_argument(arguments: tuple[Any, ...]) -> bool:
 
 
 def _without_seed(arguments: tuple[Any, ...]) -> bool:
-    return len(arguments) < 2 or arguments[1] is None  # the first is self
+    return len(arguments) < 2 or arguments[1] is None  # arguments[0] is self
 
 
 def _guard(name: str, original: Any, why: str, when: Callable[[tuple[Any, ...]], bool] | None) -> Any:
@@ -112,7 +112,7 @@ def _guard(name: str, original: Any, why: str, when: Callable[[tuple[Any, ...]],
 
 
 class _GuardedType:
-    """Stands for a type that others may use meanwhile as what it is."""
+    """A guard for a class that still supports ``isinstance``, subclassing and unions."""
 
     def __init__(self, name: str, original: type, why: str) -> None:
         self._name, self._original, self._why = name, original, why
@@ -178,7 +178,7 @@ def _named(owner: Any, names: Iterable[str], why: str, when: Any = None) -> Iter
 
 
 _Patch = tuple[Any, str, Any, Any]
-"""Owner, name, what is there, and the guard that takes its place."""
+"""The owner, the attribute name, the original value, and the guard that replaces it."""
 
 _OF_THE_SHARED_GENERATOR = [
     name
@@ -208,7 +208,7 @@ _simulations = 0
 
 
 def bound_early(modules: Iterable[str]) -> list[_Patch]:
-    """The names in ``modules`` that ``from ... import`` bound to something guarded."""
+    """Return patches for the names in ``modules`` that ``from ... import`` bound to a guarded function."""
     return [
         (module, name, value, _GUARD_OF[id(value)])
         for module in map(sys.modules.get, modules)
@@ -223,7 +223,7 @@ def _is_of_python(module: str) -> bool:
 
 
 def set_up_guards(early: Iterable[_Patch]) -> None:
-    """Simulated threads begin to run; every call needs one of ``take_down_guards``."""
+    """Install the guards. Each call must be paired with a call to ``remove_guards``."""
     global _simulations
     with _lock:
         _simulations += 1
@@ -233,7 +233,7 @@ def set_up_guards(early: Iterable[_Patch]) -> None:
 
 
 def take_down_guards(early: Iterable[_Patch]) -> None:
-    """Undo one ``set_up_guards``."""
+    """Undo one call to ``install_guards``."""
     global _simulations
     with _lock:
         _simulations -= 1
@@ -244,7 +244,11 @@ def take_down_guards(early: Iterable[_Patch]) -> None:
 
 @contextmanager
 def guarded() -> Iterator[None]:
-    """Let the guards stand meanwhile, which costs a real thread next to nothing: to move them often costs more."""
+    """Keep the guards installed for the duration of the block.
+
+    Installed guards cost real threads almost nothing, whereas installing and removing them repeatedly is
+    slow.
+    """
     set_up_guards(())
     try:
         yield
@@ -254,7 +258,7 @@ def guarded() -> Iterator[None]:
 
 def _put_guards(patches: Iterable[_Patch]) -> None:
     for owner, name, original, guard in patches:
-        if getattr(owner, name, None) is original:  # or somebody put a stand-in of his own there
+        if getattr(owner, name, None) is original:  # Leave the attribute alone if other code has patched it.
             setattr(owner, name, guard)
 
 

@@ -1,11 +1,11 @@
-"""One server's disk in a simulation: committed transactions, and what a power cut leaves of them.
+"""A simulated disk: committed transactions, and the effect of a power loss on them.
 
-Modelled on LMDB with full synchronisation: a commit takes a while, is atomic, and is durable once
-it has returned; while it is under way, neither its caller nor anybody else knows whether it
-would survive.  Records carry a checksum and their own index, as the real store's do, so a
-flipped bit is found when the record is read.
+The model is LMDB with full synchronization. A commit takes time, is atomic, and is durable once it returns. A
+commit that is in flight during a crash may or may not survive. As in the real store, each record contains a
+checksum and its own index, so corruption is detected when the record is read.
 
-``SimDisk`` is the hardware, which outlives the server; ``SimStore`` is one incarnation's handle.
+``SimDisk`` is the hardware, which outlives the server's process. ``SimStore`` is one incarnation's handle to
+it.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ _DISK_BYTES = 10**12
 
 
 class Transaction(NamedTuple):
-    """What one commit changes: first the deletions, then the entries and values."""
+    """The changes in one commit. Deletions are applied first, then the entries and values."""
 
-    delete: tuple[int, int] | None = None  # first and last index, both included
+    delete: tuple[int, int] | None = None  # first and last index, inclusive
     logs: Sequence[Log] = ()
     values: Sequence[tuple[bytes, bytes]] = ()
 
 
 class _Content(NamedTuple):
-    """All that a disk holds."""
+    """A copy of the log and the stable-store values on a disk."""
 
     entries: dict[int, bytes]
     configurations: list[int]
@@ -49,7 +49,7 @@ class _Content(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StoredSnapshot:
-    """A snapshot that is complete.  ``is_damaged``: its checksum does not fit any more."""
+    """A complete snapshot on a simulated disk, which may have been corrupted since it was written."""
 
     meta: SnapshotMeta
     data: bytes
@@ -57,13 +57,13 @@ class StoredSnapshot:
 
     @property
     def age(self) -> tuple[int, int, int]:
-        """The larger, the newer."""
-        number = int(self.meta.id.rpartition("-")[2])  # as a number: 10 is newer than 9
+        """A sort key that is larger for newer snapshots."""
+        number = int(self.meta.id.rpartition("-")[2])  # compared numerically: 10 is newer than 9
         return self.meta.term, self.meta.index, number
 
 
 class DiskWatcher(Protocol):
-    """Sees every change at the moment when it becomes durable."""
+    """An observer that is notified of each change when the change becomes durable."""
 
     def disk_changed(self, server: str, transaction: Transaction) -> None: ...
 
@@ -73,48 +73,48 @@ class DiskWatcher(Protocol):
 
 
 class Sync(Enum):
-    """What a commit that has returned is worth when the power goes."""
+    """The durability of completed commits in the event of a power loss."""
 
     FULL = "full"
-    """It is durable."""
+    """Every completed commit is durable."""
     NO_META = "no meta"
-    """The last one may be lost: its meta page is written out with the next commit."""
+    """The last commit may be lost, because its meta page is only flushed with the next commit."""
     NONE = "none"
-    """The last few may be lost."""
+    """The last few commits may be lost."""
 
 
 @dataclass
 class DiskConditions:
-    """How fast and how reliable a disk is.  Seconds, and probabilities per commit."""
+    """The speed and reliability of a disk. Durations are in seconds, and probabilities are per commit."""
 
     commit_time: float = 0.001
-    """Mean time of a commit."""
+    """The mean duration of a commit."""
     stall: float = 0.0
-    """The probability that a commit takes up to ``stall_for``."""
+    """The probability that a commit takes up to ``stall_for`` seconds longer."""
     stall_for: float = 4.0
     io_error: float = 0.0
-    """The probability of EIO: it is unknown whether the commit happened, and nothing works until a restart."""
+    """The probability of EIO. The commit's outcome is unknown, and all writes fail until a restart."""
     full: float = 0.0
-    """The probability that there is no room: the transaction is refused whole."""
+    """The probability that the disk is full, in which case the entire transaction is rejected."""
     late_return: float = 0.0
-    """Mean time between the instant when a commit is durable and its return."""
+    """The mean delay between a commit becoming durable and the call returning."""
 
 
 COMMITTED = b"(commit index)"
 
 
 class SimDisk:
-    """What survives its server.
+    """A server's persistent storage, which survives crashes and restarts.
 
     Attributes:
-        conditions: how it behaves from now on.
-        slow_until: until this instant of virtual time every commit takes ``slow_by`` more.
-        in_flight: the transaction whose commit is under way, or None.
-        lands: the probability that a write is there whose server died in the middle of it.
-        sync: other than FULL it lies: what it calls durable is not.
-        is_truncated: its file is shorter than it says, so no store can be opened on it.
-        counts: of what happened.
-        written_to: the highest index of any entry that it ever held.
+        conditions: The disk's current speed and reliability.
+        slow_until: The virtual time until which every commit takes ``slow_by`` seconds longer.
+        in_flight: The transaction that is being committed, or None.
+        lands: The probability that a write survives if the server crashes while it is in flight.
+        sync: The durability mode. In any mode but ``FULL``, a power loss can undo completed commits.
+        is_truncated: Whether the file is shorter than its header states, so that opening a store fails.
+        counts: Counters of commits and injected faults.
+        written_to: The highest entry index ever written to the disk.
     """
 
     def __init__(self, scheduler: Scheduler, server: str, watchers: Sequence[DiskWatcher] = ()) -> None:
@@ -128,7 +128,8 @@ class SimDisk:
         self.is_truncated = False
         self.sync = Sync.FULL
         self.in_flight: Transaction | None = None
-        self._unsynced: list[tuple[Transaction, _Content]] = []  # each with what was there before it
+        # Each unsynced transaction, paired with the disk's content before it.
+        self._unsynced: list[tuple[Transaction, _Content]] = []
         self.counts = {
             "commits": 0,
             "cut": 0,
@@ -153,7 +154,7 @@ class SimDisk:
         self.written_to = 0
         self._values: dict[bytes, bytes] = {}
 
-    # -- what is stored ------------------------------------------------------------------------
+    # -- stored data -----------------------------------------------------------------------------
 
     @property
     def first_index(self) -> int:
@@ -169,28 +170,28 @@ class SimDisk:
 
     @property
     def failed_writes(self) -> int:
-        """How many commits found it full, or got an input/output error."""
+        """The number of commits that failed with a full disk or an I/O error."""
         return self.counts["full"] + self.counts["io_errors"]
 
     def room(self) -> tuple[int, int]:
-        """Bytes that are free, and all; see ``Runtime.disk_room``."""
+        """Return the free and total space in bytes, as ``Runtime.disk_room`` does."""
         return 0 if self.is_full else _DISK_BYTES, _DISK_BYTES
 
     def value(self, key: bytes) -> bytes | None:
-        """The stored value of ``key``."""
+        """Return the stored value of ``key``, or None."""
         return self._values.get(key)
 
     def entry(self, index: int) -> Log:
-        """Read, check and decode a record.
+        """Read, verify and decode the entry at ``index``.
 
         Raises:
-            LogNotFoundError: there is none.
-            CorruptStoreError: it is not what was written.
+            LogNotFoundError: If the disk has no such entry.
+            CorruptStoreError: If the record's checksum or index does not match.
         """
         record = self._entries.get(index)
         if record is None:
             raise LogNotFoundError(index)
-        # Not interrupted between lines: a read of many entries would take longer than servers wait for answers.
+        # Disable line preemption, or reading many entries would take longer than the RPC timeouts.
         scheduler = self._scheduler
         before, scheduler.undisturbed = scheduler.undisturbed, True
         try:
@@ -199,13 +200,13 @@ class SimDisk:
         finally:
             scheduler.undisturbed = before
         if log is None:
-            raise CorruptStoreError(f"the record of entry {index} on {self.server}'s disk is damaged")
+            raise CorruptStoreError(f"the record of entry {index} on {self.server}'s disk is corrupt")
         return log
 
-    # -- what happens to it --------------------------------------------------------------------
+    # -- commits and crashes ---------------------------------------------------------------------
 
     def commit(self, transaction: Transaction) -> None:
-        """Make ``transaction`` durable, now."""
+        """Apply ``transaction`` immediately. It is durable unless ``sync`` is weaker than ``FULL``."""
         scheduler = self._scheduler
         before, scheduler.undisturbed = scheduler.undisturbed, True
         if self.sync is not Sync.FULL:
@@ -218,7 +219,7 @@ class SimDisk:
             self._tell(transaction)
 
     def lose_power(self) -> None:
-        """As ``crash``; what was not flushed is gone, unless the disk had just got to it."""
+        """Simulate a power loss: crash, and in most cases also discard the unsynced commits."""
         self.crash()
         if self._unsynced and self._random.random() < 0.9:
             self.counts["undone"] += len(self._unsynced)
@@ -227,7 +228,7 @@ class SimDisk:
         self._synced(0)
 
     def crash(self) -> None:
-        """The process dies, or the power goes: the commit in flight has landed, or has not."""
+        """Simulate a crash, deciding at random whether each in-flight write survives."""
         for stored in list(self.closing):
             self.settle_snapshot(stored)
         transaction, self.in_flight = self.in_flight, None
@@ -242,23 +243,26 @@ class SimDisk:
     # -- snapshots -------------------------------------------------------------------------------
 
     def beginning_takes(self) -> float:
-        """How long it takes to begin a snapshot: now and then so long that the FSM gets on meanwhile."""
+        """Draw the time it takes to create a snapshot file.
+
+        It is occasionally long enough for the state machine to apply more entries in the meantime.
+        """
         return self._random.random() * _SLOW_BEGINNING if self._random.random() < 0.25 else 0.0
 
     def keep_snapshot(self, stored: StoredSnapshot, retain: int = 2) -> None:
-        """Make ``stored`` durable, now; the oldest ones go."""
+        """Make ``stored`` durable immediately, and delete all but the newest ``retain`` snapshots."""
         self.snapshots = sorted([*self.snapshots, stored], key=lambda kept: kept.age, reverse=True)[:retain]
         for watcher in self.watchers:
             watcher.snapshot_kept(self.server, stored)
 
     def settle_snapshot(self, stored: StoredSnapshot) -> None:
-        """The closing of ``stored`` was cut off: it is there whole, or not at all."""
+        """Decide at random whether a snapshot whose close was interrupted is stored completely or not at all."""
         self.closing.remove(stored)
         if self._random.random() < self.lands:
             self.keep_snapshot(stored)
 
     def damage_snapshot(self) -> str:
-        """Flip a bit in the newest snapshot; return its id, "" if there is none."""
+        """Corrupt the newest snapshot and return its ID, or "" if there is no snapshot."""
         if not self.snapshots:
             return ""
         newest = self.snapshots[0]
@@ -267,7 +271,7 @@ class SimDisk:
         return newest.meta.id
 
     def wipe(self) -> None:
-        """Lose everything: the disk was replaced."""
+        """Erase all data, as if the disk had been replaced."""
         self.snapshots, self.closing = [], []
         self._entries, self._configurations, self._values = {}, [], {}
         self._first = self._last = 0
@@ -278,14 +282,18 @@ class SimDisk:
             watcher.disk_wiped(self.server)
 
     def bring(self, logs: Sequence[Log], values: Sequence[tuple[bytes, bytes]]) -> None:
-        """Another disk takes its place; nobody has seen how it came by ``logs`` and ``values``."""
+        """Replace the disk with one that contains ``logs`` and ``values``. Watchers see only the wipe."""
         self.wipe()
         watchers, self.watchers = self.watchers, []
         self.commit(Transaction(logs=logs, values=values))
         self.watchers = watchers
 
     def flip_bit(self, index: int | None = None) -> int:
-        """Flip one bit in the record of ``index``, or of any entry; return which, 0 if there is none."""
+        """Flip one bit in the record at ``index`` (default: a random entry).
+
+        Returns:
+            The index of the corrupted record, or 0 if the log is empty.
+        """
         if not self._entries:
             return 0
         if index is None:
@@ -297,7 +305,11 @@ class SimDisk:
         return index
 
     def misdirect_write(self, index: int | None = None) -> int:
-        """Put another entry's record in the place of ``index``, or of any; return which, 0 if it cannot."""
+        """Overwrite the record at ``index`` (default: a random entry) with a neighboring record.
+
+        Returns:
+            The index of the corrupted record, or 0 if the log has fewer than two entries.
+        """
         if len(self._entries) < 2:
             return 0
         index = self._any_index() if index is None else index
@@ -307,7 +319,11 @@ class SimDisk:
         return index
 
     def lose_write(self, index: int | None = None) -> int:
-        """Let nothing but zeros be where the record of ``index``, or of any entry, should be; return which."""
+        """Overwrite the record at ``index`` (default: a random entry) with zeros.
+
+        Returns:
+            The index of the corrupted record, or 0 if the log is empty.
+        """
         if not self._entries:
             return 0
         index = self._any_index() if index is None else index
@@ -316,7 +332,7 @@ class SimDisk:
         return index
 
     def commit_takes(self) -> float:
-        """How long the next commit takes."""
+        """Draw the duration of the next commit."""
         rng, conditions = self._random, self.conditions
         seconds = rng.expovariate(1.0) * conditions.commit_time
         if conditions.stall and rng.random() < conditions.stall:
@@ -327,18 +343,18 @@ class SimDisk:
         return seconds
 
     def return_takes(self) -> float:
-        """How long a commit that is durable takes to return."""
+        """Draw the delay between a commit becoming durable and the call returning."""
         return self._random.expovariate(1.0) * self.conditions.late_return
 
     def draws(self, probability: float) -> bool:
-        """Whether something of that probability happens now."""
+        """Return True with the given probability."""
         return probability > 0 and self._random.random() < probability
 
     def _any_index(self) -> int:
         return self._first + int(self._random.random() * (self._last - self._first + 1))
 
     def _synced(self, but: int) -> None:
-        """All commits but the last ``but`` are on the platter now, and the judges may know."""
+        """Mark all but the last ``keep`` commits as durable, and report them to the watchers."""
         while len(self._unsynced) > but:
             self._tell(self._unsynced.pop(0)[0])
 
@@ -374,7 +390,7 @@ class SimDisk:
             self._values[key] = value
 
     def _find_ends(self) -> None:
-        """Move the first and last index inwards to entries that are there."""
+        """Move the first and last index inward to entries that exist."""
         while self._first <= self._last and self._first not in self._entries:
             self._first += 1
         while self._first <= self._last and self._last not in self._entries:
@@ -393,9 +409,9 @@ class SimDisk:
 
 @lru_cache(maxsize=4096)
 def _values_in(record: bytes, index: int) -> tuple[int, int, LogType, bytes, bytes, None, bytes] | None:
-    """What the record's entry is made of; None if it is not what was written as that of ``index``.
+    """Decode a record into the fields of a ``Log``, or return None if its checksum or index is wrong.
 
-    Every read makes another entry of that, as on real disks.
+    The cache holds fields rather than entries so that every read returns a new ``Log``, as a real store does.
     """
     stored_index, checksum = _RECORD.unpack_from(record)
     encoded = record[_RECORD.size :]

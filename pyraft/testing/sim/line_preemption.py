@@ -1,10 +1,10 @@
-"""Switches between the lines of pyraft's own code, for races on plain attributes.
+"""Thread switches between lines of pyraft's code, to expose races on plain attributes.
 
-A simulation switches where production code uses its ``Runtime``; two threads that share an
-attribute without a lock meet only if one can be switched out between reading and writing it.
-Python says when a line begins: ``sys.monitoring`` from 3.12 on, where code that is not pyraft's
-costs nothing, and ``sys.settrace`` before.  The two report different lines, so under line
-preemption one seed is one schedule on one version of Python only.
+Normally the simulator switches threads only where production code uses its ``Runtime``. A race on an unlocked
+attribute only appears if a thread can be preempted between reading and writing it. On Python 3.12 and later,
+line events come from ``sys.monitoring``, which adds no overhead to code outside pyraft. Earlier versions use
+``sys.settrace``. The two report different lines, so with line preemption a seed reproduces a schedule only on
+the same Python version.
 """
 
 from __future__ import annotations
@@ -33,42 +33,52 @@ T = TypeVar("T")
 
 _HOME = str(Path(__file__).parents[2]) + os.sep
 _NOT_SIMULATED = tuple(f"{_HOME}{folder}{os.sep}" for folder in ("testing", "store"))
-"""Itself, and state machines: like users' own they have locks that the scheduler does not see."""
+"""The simulator itself and the built-in state machines are never preempted. Like users' state machines, the
+latter hold real locks that the scheduler cannot see.
+"""
 
 _CACHED = tuple(
     made.__wrapped__.__code__
     for module in (log, compiled, tcp_entries, tcp_values, grpc_entries, wire_fields)
     for made in vars(module).values()
-    if hasattr(made, "cache_info") and hasattr(made.__wrapped__, "__code__")  # compiled code has none
+    # Compiled functions have no __code__
+    if hasattr(made, "cache_info") and hasattr(made.__wrapped__, "__code__")
 )
 
 IS_TRACED = sys.version_info < (3, 12)
-"""Whether code that is not pyraft's is slowed down, too."""
+"""Whether line preemption uses ``sys.settrace``, which also slows down code outside pyraft."""
 
 _DELAYS = 0.03
-"""How often the thread does not just stand aside for a step, but until others have got on."""
-_DELAY = 0.0005  # virtual seconds, mean: five hundred steps of others
+"""The probability that a preempted thread sleeps instead of yielding for a single step."""
+_DELAY = 0.0005  # mean, in virtual seconds: about 500 steps of other threads
 
 _QUIET = {
     id(code): code for code in (logging.LoggerAdapter.log.__code__, logging.Logger._log.__code__, *_CACHED)
 }
-"""Handlers make their texts under locks that the scheduler does not know, and whether they make
-any depends on the level that is set, which must not change the schedule.  Nor must what this process
-did before: whether a cached function runs at all depends on that."""
+"""Functions whose calls, including their callees, are never preempted.
+
+Logging handlers format messages under locks that the scheduler cannot see, and whether they run depends on
+the log level, which must not affect the schedule. Whether a cached function runs depends on what the process
+did earlier, which must not affect the schedule either.
+"""
 
 
 def is_production(filename: str) -> bool:
-    """Whether a file belongs to the library that is simulated."""
+    """Return whether a file belongs to the library code under simulation."""
     return filename.startswith(_HOME) and not filename.startswith(_NOT_SIMULATED)
 
 
 def unseen(call: Callable[P, T]) -> Callable[P, T]:
-    """``call``, which runs no line at which anybody is interrupted: where that is cheaper, nobody looks."""
+    """Wrap ``call`` so that it runs with tracing disabled, which is faster under ``sys.settrace``.
+
+    The function must not execute any line that could be preempted.
+    """
     if not IS_TRACED:
         return call
 
     def untraced(*args: P.args, **kwargs: P.kwargs) -> T:
-        before = sys.gettrace()  # none inside another such call; the driver's is a debugger's
+        # This is None inside another untraced call. On the driver, any tracer belongs to a debugger.
+        before = sys.gettrace()
         if before is None:
             return call(*args, **kwargs)
         sys.settrace(None)
@@ -81,21 +91,24 @@ def unseen(call: Callable[P, T]) -> Callable[P, T]:
 
 
 class LinePreemption(ABC):
-    """Lets the scheduler switch with a probability at every line of production code."""
+    """A hook that lets the scheduler switch threads, with a given probability, at each line of production
+    code.
+    """
 
     def __init__(self, scheduler: SchedulerView, probability: float) -> None:
         self._scheduler = scheduler
         self._probability = probability
         self._random = scheduler.random("lines")
-        self._quiet: dict[int, FrameType] = {}  # by thread: the call that must not be interrupted
+        # For each thread, the frame of the call that must not be preempted.
+        self._quiet: dict[int, FrameType] = {}
 
     @abstractmethod
     def begin(self) -> None:
-        """From now on interrupt the calling thread, which runs a task."""
+        """Enable preemption for the calling thread, which must be running a task."""
 
     @abstractmethod
     def end(self) -> None:
-        """Undo ``begin``."""
+        """Disable preemption for the calling thread."""
 
     def _stand_aside(self) -> None:
         if self._scheduler.current.ident != get_ident():
@@ -105,21 +118,22 @@ class LinePreemption(ABC):
             if self._random.random() < _DELAYS:
                 self._scheduler.sleep(self._random.expovariate(1.0) * _DELAY)
             else:
-                self._scheduler.switch(may_be_traced=False)  # what a tracer calls never is
+                self._scheduler.switch(may_be_traced=False)  # code called by a tracer is not traced
         except BaseException:
             if self._scheduler.current.killed and isinstance(closing, GeneratorExit):
-                # Python closes a generator that a killed task left behind, and would print any other
-                # exception.  Whoever closes one himself is killed at his next step.
+                # Python is closing a generator that a killed task left behind, and would print any other
+                # exception. A task that closes a generator explicitly is killed at its next step.
                 raise closing from None
             raise
 
 
 class _TracedLines(LinePreemption):
-    """By ``sys.settrace``: every call of every function costs."""
+    """Line preemption based on ``sys.settrace``, which adds overhead to every function call."""
 
     def __init__(self, scheduler: SchedulerView, probability: float) -> None:
         super().__init__(scheduler, probability)
-        self._codes: list[CodeType] = []  # so that no other one gets the identity of one that is known
+        # Keeps the code objects alive, so that their id() values are not reused.
+        self._codes: list[CodeType] = []
         self._trace = self._tracer()
 
     def begin(self) -> None:
@@ -130,10 +144,11 @@ class _TracedLines(LinePreemption):
         self._quiet.pop(get_ident(), None)
 
     def _tracer(self) -> Callable[[FrameType, str, Any], Any]:
-        """What Python calls for every call: functions, not methods, for it is ten times for each step."""
+        """Build the trace function. It runs about ten times per step, so it uses closures for speed."""
         scheduler, quiet = self._scheduler, self._quiet
         draw, probability = self._random.random, self._probability
-        known: dict[int, Any] = {}  # by identity: copies of a function are equal
+        # Keyed by id(), because the code objects of identical functions compare equal.
+        known: dict[int, Any] = {}
 
         def on_event(frame: FrameType, event: str, argument: Any) -> Any:
             if event != "line" or scheduler.undisturbed or (quiet and get_ident() in quiet):
@@ -143,7 +158,7 @@ class _TracedLines(LinePreemption):
             return on_event
 
         def on_quiet(frame: FrameType, event: str, argument: Any) -> Any:
-            if event == "return":  # also by an exception
+            if event == "return":  # also fires when an exception propagates
                 del quiet[get_ident()]
             return on_quiet
 
@@ -167,7 +182,7 @@ if sys.version_info >= (3, 12):
     _events = sys.monitoring.events
 
     class _MonitoredLines(LinePreemption):
-        """By ``sys.monitoring``: only pyraft's code costs."""
+        """Line preemption based on ``sys.monitoring``, which adds overhead only to pyraft's code."""
 
         def begin(self) -> None:
             _monitor.attach(self)
@@ -177,10 +192,10 @@ if sys.version_info >= (3, 12):
             self._quiet.pop(get_ident(), None)
 
         def at_line(self) -> None:
-            """The current thread is about to run a line of production code: perhaps switch.
+            """Possibly switch threads before the current thread runs a line of production code.
 
             Raises:
-                Killed: the task's server has crashed.
+                Killed: If the task's server has crashed.
             """
             scheduler = self._scheduler
             if scheduler.undisturbed or (self._quiet and self._is_quiet(sys._getframe())):
@@ -189,7 +204,7 @@ if sys.version_info >= (3, 12):
                 self._stand_aside()
 
         def hush(self, frame: FrameType) -> None:
-            """Do not interrupt the current thread before the call ``frame`` has ended."""
+            """Do not preempt the current thread until the call in ``frame`` returns."""
             if not self._is_quiet(frame):
                 self._quiet[get_ident()] = frame
 
@@ -206,21 +221,22 @@ if sys.version_info >= (3, 12):
             return False
 
     class _Monitor:
-        """This process's one subscription, kept while any thread is to be interrupted."""
+        """The process-wide ``sys.monitoring`` subscription, active while any thread can be preempted."""
 
-        _FREE_FOR_ALL = (3, 4)  # tool ids that Python gives no meaning
+        _FREE_FOR_ALL = (3, 4)  # tool IDs that Python does not reserve
 
         def __init__(self) -> None:
             self._lock = Lock()
             self._by_thread: dict[int, _MonitoredLines] = {}
-            self._codes: dict[int, CodeType] = {}  # by identity: copies of a function are equal
+            # Keyed by id(), because the code objects of identical functions compare equal.
+            self._codes: dict[int, CodeType] = {}
             self._tool = -1
 
         def attach(self, preemption: _MonitoredLines) -> None:
-            """Report the calling thread's lines to ``preemption``.
+            """Report the calling thread's line events to ``preemption``.
 
             Raises:
-                ConfigError: other tools watch this process, and there is no place left.
+                ConfigError: If other tools occupy all available ``sys.monitoring`` tool IDs.
             """
             with self._lock:
                 if not self._by_thread:
@@ -228,7 +244,7 @@ if sys.version_info >= (3, 12):
                 self._by_thread[get_ident()] = preemption
 
         def detach(self) -> None:
-            """No longer report the calling thread's lines."""
+            """Stop reporting the calling thread's line events."""
             with self._lock:
                 known = self._by_thread.pop(get_ident(), None)
                 if known is not None and not self._by_thread:
@@ -239,8 +255,8 @@ if sys.version_info >= (3, 12):
             free = [tool for tool in self._FREE_FOR_ALL if monitoring.get_tool(tool) is None]
             if not free:
                 raise ConfigError(
-                    "preempt_lines needs a tool id of sys.monitoring, and 3 and 4 are taken by "
-                    f"{monitoring.get_tool(3)} and {monitoring.get_tool(4)}: run without them"
+                    "preempt_lines needs a free sys.monitoring tool ID, but IDs 3 and 4 are in use by "
+                    f"{monitoring.get_tool(3)} and {monitoring.get_tool(4)}. Run without those tools"
                 )
             self._tool = free[0]
             monitoring.use_tool_id(self._tool, "pyraft line preemption")
@@ -268,7 +284,7 @@ if sys.version_info >= (3, 12):
             if is_production(code.co_filename):
                 self._codes[id(code)] = code
                 sys.monitoring.set_local_events(self._tool, code, _events.LINE)
-            return sys.monitoring.DISABLE  # one look at each function is enough
+            return sys.monitoring.DISABLE  # each function needs to be inspected only once
 
         def _on_line(self, code: CodeType, line: int) -> Any:
             preemption = self._by_thread.get(get_ident())
@@ -279,7 +295,7 @@ if sys.version_info >= (3, 12):
 
 
 def line_preemption(scheduler: SchedulerView, probability: float) -> LinePreemption:
-    """What interrupts tasks of ``scheduler`` on this version of Python."""
+    """Create the line preemption implementation for this Python version."""
     if sys.version_info >= (3, 12):
         return _MonitoredLines(scheduler, probability)
     return _TracedLines(scheduler, probability)

@@ -1,10 +1,11 @@
-"""The network of a simulation: real wire bytes, carried by the scheduler's timers.
+"""The simulated network, which delivers real wire bytes using the scheduler's timers.
 
-Every message is encoded when it is sent and decoded where it arrives, so nothing that can change is shared.
-What is lost is silent: a call runs into its deadline.  A stream (a pipeline, a snapshot) keeps its
-order and breaks when it loses a message, as a connection does; its ends learn of that soon, late or
-not at all, but for who sends a snapshot: real transports find out when its connection is dead.  Requests
-arrive on a task of the receiving server, one for each, so that they meet its other threads at any point.
+Every message is encoded by the sender and decoded by the receiver, so servers share no mutable state. Loss is
+silent: the call times out. A stream (a pipeline or a snapshot transfer) preserves order and, like a
+connection, breaks when it loses a message. Each end learns of the break quickly, late or never. The exception
+is a snapshot's sender, which always finds out, because the real transports detect a dead connection. Each
+request is handled on its own task of the receiving server, so it can interleave with that server's other
+threads at any point.
 """
 
 from __future__ import annotations
@@ -35,42 +36,42 @@ from .scheduler import Scheduler
 
 T = TypeVar("T")
 
-_DECODED = 1000  # messages that are kept
+_DECODED = 1000  # decoded messages to cache
 
 
 class NetworkJournal(Protocol):
-    """Learns what became of messages."""
+    """An observer of message deliveries."""
 
     def follow(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]:
-        """``arrive``, which is called where and when ``message`` arrives, and tells of it first."""
+        """Wrap the delivery callback ``arrive`` so that it first records the arrival of ``message``."""
 
 
 @dataclass
 class Conditions:
-    """What the network does to messages.  Probabilities per message, seconds one way."""
+    """The network's latency and reliability. Probabilities are per message, and delays are one-way seconds."""
 
     delay: float = 0.0005
-    """Every message takes this long ..."""
+    """The minimum delay of every message."""
     jitter: float = 0.001
-    """... and a random time of this mean on top, so that messages overtake each other."""
+    """The mean of an additional random delay, which reorders messages."""
     loss: float = 0.0
     duplication: float = 0.0
     lateness: float = 0.0
-    """The probability of a delay of up to ``late_by``: delivery after everything has changed."""
+    """The probability of an extra delay of up to ``late_by``, long enough for the message to become stale."""
     late_by: float = 3.0
     knows_of_breaks: float = 0.7
-    """The probability that the sender is told of a broken stream (a reset arrives)."""
+    """The probability that an end of a broken stream receives a connection reset."""
 
 
 class SimNetwork:
-    """Connects the transports of the simulated servers.
+    """The network that connects the transports of the simulated servers.
 
     Attributes:
-        conditions: for every link.
-        counts: of what happened to messages.
-        streams_opened: how many pipelines, by the address of who sends.
-        snapshot_chunk_bytes: the size of a snapshot's pieces.
-        journal: learns what became of each message, None = nobody does.
+        conditions: The latency and reliability of all links.
+        counts: Counters of messages that were sent, lost, duplicated and so on.
+        streams_opened: The number of pipelines opened, by sender address.
+        snapshot_chunk_bytes: The size of a snapshot chunk.
+        journal: An optional observer of message deliveries.
     """
 
     def __init__(self, scheduler: Scheduler, watchers: Iterable[NetworkWatcher] = ()) -> None:
@@ -96,28 +97,31 @@ class SimNetwork:
         self._slow: dict[tuple[str, str], float] = {}
         self._cuts: dict[object, frozenset[tuple[str, str]]] = {}
         self._decoded: dict[tuple[Callable[[bytes], Any], bytes], Any] = {}
-        self._world = 0  # how often all was lost; messages of another one arrive nowhere
+        self._world = 0  # Incremented by lose_all(). Messages sent in an earlier epoch are dropped.
 
-    # -- for stories and faults ----------------------------------------------------------------
+    # -- used by tests and faults ----------------------------------------------------------------
 
     def partition(self, *groups: Iterable[str]) -> None:
-        """Let only servers of one group reach each other; those named in none form one more."""
+        """Let servers reach only their own group. Addresses not listed form one additional group."""
         self._group_of = {address: number for number, group in enumerate(groups, 1) for address in group}
 
     def block(self, src: str, dst: str) -> None:
-        """Lose what ``src`` sends to ``dst``; the other way stays open."""
+        """Drop messages from ``src`` to ``dst``. The opposite direction is unaffected."""
         self._one_way.append((src, dst))
 
     def cut(self, owner: object, links: Iterable[tuple[str, str]]) -> None:
-        """Lose what is sent on ``links``, each (from, to), until ``mend(owner)`` or another cut of its."""
+        """Drop messages on ``links``, given as (source, destination) pairs.
+
+        The cut lasts until ``mend(owner)`` is called or the same owner makes another cut.
+        """
         self._cuts[owner] = frozenset(links)
 
     def mend(self, owner: object) -> None:
-        """End the cut of ``owner``; those of others stay."""
+        """Remove the cut made by ``owner``, leaving other cuts in place."""
         self._cuts.pop(owner, None)
 
     def deliver_again(self, src: str, dst: str, request: Request, seconds: float) -> None:
-        """Bring a copy of a request that ``src`` once sent, so late; its answer goes to nobody."""
+        """Deliver a duplicate of an earlier request from ``src`` after ``seconds``, discarding the response."""
         source = self._transports.get(src)
         if source is None:
             return
@@ -129,22 +133,22 @@ class SimNetwork:
         )
 
     def lose_all(self) -> None:
-        """Lose every message that is on its way and stands for itself."""
+        """Drop every in-flight message that is not part of a stream."""
         self._world += 1
 
     def slow(self, src: str, dst: str, seconds: float) -> None:
-        """Let messages from ``src`` to ``dst`` take ``seconds`` more; 0 = as before."""
+        """Delay messages from ``src`` to ``dst`` by an extra ``seconds``. Pass 0 to remove the delay."""
         self._slow[src, dst] = seconds
 
     def heal(self) -> None:
-        """End partitions, one-way blocks and slow links; ``conditions`` stay."""
+        """Remove all partitions, blocks, cuts and link delays. ``conditions`` is unchanged."""
         self._group_of = {}
         self._one_way = []
         self._slow = {}
         self._cuts = {}
 
     def reachable(self, src: str, dst: str) -> bool:
-        """Whether a message from ``src`` arrives at ``dst`` now."""
+        """Return whether messages from ``src`` can currently reach ``dst``."""
         groups = self._group_of
         if groups and groups.get(src, 0) != groups.get(dst, 0):
             return False
@@ -154,47 +158,50 @@ class SimNetwork:
         return link not in self._one_way
 
     def is_quick(self, src: str, dst: str) -> bool:
-        """Whether a message from ``src`` arrives at ``dst``, and as soon as any does."""
+        """Return whether the link from ``src`` to ``dst`` is open and has no extra delay."""
         return not self._slow.get((src, dst)) and self.reachable(src, dst)
 
     def reset_connections(self, address: str) -> None:
-        """Nobody serves there any more, and the machine lets those know who wait; after a power cut none does."""
+        """Reset the connections to ``address``, as the OS does when a process exits.
+
+        This does not happen after a power loss.
+        """
         for transport in self._transports.values():
             for reset in transport.connections_to(address):
                 seconds = self.tells_of_break()
                 if seconds is not None and self.reachable(address, transport.local_address):
                     self.scheduler.call_at(self.scheduler.time + seconds, reset)
 
-    # -- for the transports ----------------------------------------------------------------------
+    # -- used by transports ----------------------------------------------------------------------
 
     def join(self, transport: SimTransport) -> None:
-        """Take an address; a crashed incarnation's is free."""
+        """Bind a transport to its address. The address of a crashed incarnation can be reused."""
         taken = self._transports.get(transport.local_address)
         if taken is not None and taken.is_serving:
-            raise TransportError(f"address {transport.local_address} is taken on this network")
+            raise TransportError(f"address {transport.local_address} is already in use on this network")
         self._transports[transport.local_address] = transport
 
     def is_taken_by(self, transport: SimTransport) -> bool:
-        """Whether its address still belongs to it, and not to a later incarnation."""
+        """Return whether ``transport`` still owns its address, rather than a later incarnation."""
         return self._transports.get(transport.local_address) is transport
 
     def serving(self, address: str) -> SimTransport | None:
-        """Who serves there, or None."""
+        """Return the transport that is serving at ``address``, or None."""
         transport = self._transports.get(address)
         return transport if transport is not None and transport.is_serving else None
 
     @property
     def has_dead_snapshots(self) -> bool:
-        """Whether somebody sends one over a connection that is dead, and has not found out."""
+        """Whether any server is still sending a snapshot over a dead connection."""
         return any(transport.is_sending_in_vain for transport in self._transports.values())
 
     def is_snapshot_coming_to(self, address: str) -> bool:
-        """Whether the server there reads or installs one, or waits for its next piece."""
+        """Return whether the server at ``address`` is receiving or installing a snapshot."""
         transport = self._transports.get(address)
         return transport is not None and transport.is_receiving_snapshot
 
     def transit(self, src: str, dst: str) -> float | None:
-        """How long the next message takes, or None if it is lost."""
+        """Draw the delay of the next message on a link, or return None if the message is lost."""
         conditions, rng = self.conditions, self._random
         self.counts["sent"] += 1
         if conditions.loss and rng.random() < conditions.loss:
@@ -209,26 +216,27 @@ class SimNetwork:
         return seconds
 
     def decoded(self, decode: Callable[[bytes], T], payload: bytes) -> T:
-        """What ``decode`` makes of ``payload``: most messages are heartbeats and answers, and come often."""
+        """Return ``decode(payload)``, using a cache because heartbeats and responses repeat often."""
         if self.scheduler.lines is not None and not self.scheduler.undisturbed:
-            return decode(payload)  # whether that runs must not depend on what came before
+            # With line preemption, a cache hit would skip lines and make the schedule depend on the cache.
+            return decode(payload)
         known: T | None = self._decoded.get((decode, payload))
         if known is None:
             known = decode(payload)
-            if not getattr(known, "entries", ()):  # each server has its own
+            if not getattr(known, "entries", ()):  # servers must not share Log objects
                 if len(self._decoded) >= _DECODED:
                     self._decoded.clear()
                 self._decoded[decode, payload] = known
         return known
 
     def followed(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]:
-        """``arrive``, which also tells the journal."""
+        """Wrap the delivery callback ``arrive`` so that it notifies the journal, if there is one."""
         return arrive if self.journal is None else self.journal.follow(message, arrive)
 
     def carry(
         self, src: str, dst: str, payload: bytes, arrive: Callable[[], None], may_double: bool = True
     ) -> None:
-        """Bring one message that stands for itself: it may be lost, doubled and overtaken."""
+        """Send a message that is not part of a stream. It may be lost, duplicated or reordered."""
         scheduler = self.scheduler
         scheduler.mix(zlib.crc32(payload))
         copies = 1
@@ -243,29 +251,29 @@ class SimNetwork:
                 )
 
     def _arrive(self, world: int, src: str, dst: str, arrive: Callable[[], None]) -> None:
-        # Looked at on arrival: a partition also stops what is on its way.
+        # Reachability is checked on arrival, so that a partition also drops in-flight messages.
         if world == self._world and self.reachable(src, dst):
             arrive()
         else:
             self.counts["blocked"] += 1
 
     def tells_of_break(self) -> float | None:
-        """After how many seconds an end of a broken stream learns of it, or None: never."""
+        """Draw the delay until one end of a broken stream receives a reset, or return None if it never does."""
         if self._random.random() < self.conditions.knows_of_breaks:
             return self._random.expovariate(1.0) * 0.05
         return None
 
 
 class SimTransport(Transport):
-    """One incarnation's end of a ``SimNetwork``."""
+    """One incarnation's endpoint on a ``SimNetwork``."""
 
     carries_questions = True
 
     def __init__(self, network: SimNetwork, runtime: SimRuntime, address: str) -> None:
-        """Take ``address``.
+        """Bind the transport to ``address``.
 
         Raises:
-            TransportError: a living server has it.
+            TransportError: If a running server already uses the address.
         """
         self.network = network
         self.runtime = runtime
@@ -284,12 +292,12 @@ class SimTransport(Transport):
 
     @property
     def is_serving(self) -> bool:
-        """Whether requests that arrive find anybody."""
+        """Whether the transport has a handler, is open, and belongs to a running server."""
         return self._handler is not None and not self._closed and not self.runtime.group.dead
 
     @property
     def is_receiving_snapshot(self) -> bool:
-        """Whether its handler has one in hand."""
+        """Whether the handler is currently processing a snapshot."""
         return bool(self._snapshots_in)
 
     def serve(self, handler: RpcHandler) -> None:
@@ -314,7 +322,7 @@ class SimTransport(Transport):
             ) from call.outcome
         if call.outcome is None:
             raise TransportError(
-                f"{type(request).__name__} to {peer.id} at {peer.address}: no answer in {timeout:g} s"
+                f"{type(request).__name__} to {peer.id} at {peer.address}: no response within {timeout:g} s"
             )
         return call.outcome
 
@@ -383,7 +391,7 @@ class SimTransport(Transport):
         respond: Callable[[Request, Answer], None],
         is_abandoned: Callable[[], bool],
     ) -> None:
-        """Decode a request that arrived and give it to the server.  On a task of this server."""
+        """Decode an incoming request and pass it to the handler. Runs on a task of this server."""
         self.runtime.enter()
         handler = self._handler
         if handler is None or self._closed:
@@ -394,7 +402,7 @@ class SimTransport(Transport):
     def receive_snapshot(
         self, request: InstallSnapshotRequest, stream: SnapshotStream, receiver: SnapshotReceiver
     ) -> InstallSnapshotResponse | RaftError | None:
-        """Let the server read a snapshot, and return its answer.  On a task of this server."""
+        """Pass an incoming snapshot to the handler and return the response. Runs on a task of this server."""
         self.runtime.enter()
         handler = self._handler
         if handler is None or self._closed:
@@ -408,7 +416,7 @@ class SimTransport(Transport):
             self._snapshots_in.pop(stream, None)
 
     def connections_to(self, address: str) -> list[Callable[[], None]]:
-        """What resets each connection that this end has to ``address``."""
+        """Return a reset callback for each of this transport's connections to ``address``."""
         reason = "the connection was reset"
         resets: list[Callable[[], None]] = [
             partial(call.finish, TransportError(reason)) for call in self._calls if call.dst == address
@@ -420,9 +428,9 @@ class SimTransport(Transport):
 
     @property
     def is_sending_in_vain(self) -> bool:
-        """Whether a connection is dead that this end sends a snapshot over."""
+        """Whether this transport is sending a snapshot over a dead connection."""
         return self.is_serving and any(not stream.is_alive for stream in self._snapshots_out)
 
     def forget_stream(self, stream: Stream) -> None:
-        """The stream has ended."""
+        """Unregister a stream that has ended."""
         self._streams.pop(stream, None)

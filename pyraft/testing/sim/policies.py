@@ -1,8 +1,8 @@
-"""Which thread of a simulation runs next: seeded answers to one question.
+"""Scheduling policies, which choose the simulated thread that runs next.
 
-A policy sees the runnable tasks at every point where a thread could be switched out.  Random
-choice finds most races; a priority policy finds those that need one thread to be slow for long;
-a sticky one lets a thread run on, as a real machine does most of the time.
+The scheduler consults its policy at every switch point. Random choice finds most races. The priority policy
+finds races that need one thread to be delayed for a long time. The sticky policy usually lets the current
+thread continue, as a real machine does.
 """
 
 from __future__ import annotations
@@ -18,26 +18,31 @@ from .tasks import SimTask
 
 
 class Policy(ABC):
-    """Chooses the next task.  It has its own random stream and looks at nothing else."""
+    """A strategy for choosing the next task. Its only source of randomness is its own stream."""
 
     name: ClassVar[str] = ""
 
     @property
     def parameters(self) -> dict[str, Any]:
-        """What its class takes to make an equal one."""
+        """The keyword arguments that construct an equivalent policy."""
         return {}
 
     def seed(self, rng: random.Random) -> None:
-        """Take the stream to draw from; called once, before the first choice."""
+        """Set the policy's random stream. The scheduler calls this once, before the first choice."""
         self._rng = rng
 
     @abstractmethod
     def choose(self, runnable: Sequence[SimTask], current: SimTask | None) -> SimTask:
-        """One of ``runnable`` (never empty).  ``current`` is None if the last one cannot run."""
+        """Return the task to run next.
+
+        Args:
+            runnable: The candidates. Never empty.
+            current: The task that ran last, or None if it cannot continue.
+        """
 
 
 class RandomPolicy(Policy):
-    """Every runnable task with equal probability, at every switch point."""
+    """A policy that chooses uniformly among the runnable tasks at every switch point."""
 
     name = "random"
 
@@ -49,13 +54,13 @@ class RandomPolicy(Policy):
 
 
 class StickyPolicy(Policy):
-    """Lets the current task run on with a probability, otherwise chooses at random."""
+    """A policy that continues the current task with probability ``stay``, and otherwise chooses at random."""
 
     name = "sticky"
 
     def __init__(self, stay: float = 0.9) -> None:
         if not 0.0 <= stay < 1.0:
-            raise ConfigError(f"stay={stay!r} is not a probability below 1: use for example 0.9")
+            raise ConfigError(f"stay must be at least 0 and less than 1, got {stay!r}")
         self._stay = stay
 
     @property
@@ -72,22 +77,23 @@ class StickyPolicy(Policy):
 
 
 class PriorityPolicy(Policy):
-    """Random priorities, strictly obeyed, that drop to the lowest at random change points.
+    """A policy that assigns random priorities and always runs the task with the highest.
 
-    Good at bugs that need few orderings but long delays (PCT: Burckhardt et al., 2010).
+    At random change points, the current task drops to the lowest priority. This is effective for bugs that
+    need few ordering constraints but long delays (PCT: Burckhardt et al., 2010).
     """
 
     name = "priority"
 
     def __init__(self, change_every: int = 500) -> None:
         if change_every < 1:
-            raise ConfigError(f"change_every={change_every!r} is not a number of steps: use for example 500")
+            raise ConfigError(f"change_every must be at least 1 step, got {change_every!r}")
         self._change_every = change_every
         self._priorities: dict[int, float] = {}
         self._lowest = 0.0
         self._until_change = change_every
-        self._among: list[SimTask] = []  # at the latest choice
-        self._chosen: SimTask | None = None  # of those; None once a priority has dropped
+        self._among: list[SimTask] = []  # the candidates of the previous choice
+        self._chosen: SimTask | None = None  # the previous choice; None after a priority change
 
     @property
     def parameters(self) -> dict[str, Any]:
@@ -104,7 +110,7 @@ class PriorityPolicy(Policy):
         if self._chosen is not None and runnable == self._among:
             return self._chosen
         priorities, chosen, highest = self._priorities, runnable[0], -inf
-        for task in runnable:  # at every step, so without a call for each
+        for task in runnable:  # This loop runs at every step, so it avoids a function call per task.
             try:
                 priority = priorities[task.number]
             except KeyError:
@@ -120,14 +126,14 @@ class PriorityPolicy(Policy):
 
 
 class CalmPolicy(Policy):
-    """Another policy, but in some stretches of its decisions the current task just goes on.
+    """A wrapper that suppresses another policy's thread switches during given ranges of decisions.
 
-    The other policy is asked all the same, so that its draws stay where they were.
+    The wrapped policy is still consulted in those ranges, so that its later random draws do not shift.
     """
 
     def __init__(self, policy: Policy, stretches: Sequence[tuple[int, int]]) -> None:
         self._policy = policy
-        self._stretches = sorted(stretches, reverse=True)  # the next one last
+        self._stretches = sorted(stretches, reverse=True)  # the next range is last
         self._decisions = 0
 
     def seed(self, rng: random.Random) -> None:
@@ -145,15 +151,15 @@ class CalmPolicy(Policy):
         return chosen
 
     def __repr__(self) -> str:
-        return f"{self._policy!r}, calm in {len(self._stretches)} stretches"
+        return f"{self._policy!r}, no preemption in {len(self._stretches)} ranges"
 
 
 POLICIES: dict[str, type[Policy]] = {kind.name: kind for kind in (RandomPolicy, StickyPolicy, PriorityPolicy)}
-"""The policies by the names that scenarios use."""
+"""The policy classes, keyed by the names used in scenarios."""
 
 
 def draw_policy(rng: random.Random) -> Policy:
-    """One of the policies, with drawn parameters."""
+    """Return a randomly chosen policy with random parameters."""
     kind = rng.random()
     if kind < 0.4:
         return RandomPolicy()

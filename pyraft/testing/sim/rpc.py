@@ -1,7 +1,4 @@
-"""Single calls through a simulated network, and the lanes that keep them in order.
-
-Pipelines and snapshots through a simulated network.
-"""
+"""RPCs over the simulated network: unary calls, append pipelines and snapshot transfers."""
 
 from __future__ import annotations
 
@@ -43,14 +40,14 @@ Answer = Response | RaftError
 R = TypeVar("R")
 
 _PROBE_SECONDS = 10.0
-"""After so long real transports send something on an idle connection, and a machine that was restarted resets it."""
+"""Idle time after which the real transports send a keepalive, which a restarted peer rejects with a reset."""
 
 SNAPSHOT_CHUNK_BYTES = 64
-"""Small, so that small snapshots take many messages."""
+"""Deliberately small, so that even small snapshots need many messages."""
 
 
 class NetworkWatcher(Protocol):
-    """Sees every message at the moment when it is sent."""
+    """An observer that is notified of every message when it is sent."""
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None: ...
 
@@ -109,7 +106,7 @@ class TransportView(Protocol):
 
 
 def encode_answer(encode: Callable[[R], bytes], answer: R | RaftError) -> tuple[bool, bytes]:
-    """(whether it is an error, bytes)."""
+    """Encode a response or an error as ``(is_error, payload)``."""
     if isinstance(answer, UnsupportedProtocolError):
         return True, b"U" + str(answer).encode()
     if isinstance(answer, RaftError):
@@ -127,7 +124,7 @@ def decode_answer(
 
 
 class Call:
-    """One request that somebody waits for."""
+    """A unary RPC whose caller is waiting for the response."""
 
     def __init__(self, source: TransportView, dst: str, method: Method) -> None:
         self.answered = SimSignal(source.runtime)
@@ -141,7 +138,7 @@ class Call:
         self._payload = b""
 
     def made_of(self, request: Request) -> Callable[[], None]:
-        """What happens when ``request`` arrives."""
+        """Encode ``request`` and return the callback that delivers it."""
         self._payload = self._method.encode_request(request)
         return self._arrive
 
@@ -150,7 +147,8 @@ class Call:
         for watcher in self._network.watchers:
             watcher.request_sent(self._src, self.dst, request)
         arrive = self._network.followed(request, self._arrive)
-        if isinstance(request, AskRequest):  # it is promised to arrive once at most, over a connection
+        # Application RPCs are delivered at most once, and only to the incarnation that was connected.
+        if isinstance(request, AskRequest):
             arrive = partial(self._arrive_where_connected, self._network.serving(self.dst), arrive)
             self._network.carry(self._src, self.dst, self._payload, arrive, may_double=False)
             return
@@ -163,7 +161,7 @@ class Call:
     def _arrive(self) -> None:
         target = self._network.serving(self.dst)
         if target is None:
-            refused = NotDeliveredError("nobody serves there")
+            refused = NotDeliveredError("connection refused")
             self._network.carry(self.dst, self._src, b"", partial(self.finish, refused))
             return
         target.runtime.scheduler.spawn(
@@ -176,7 +174,7 @@ class Call:
         )
 
     def _is_abandoned(self) -> bool:
-        # The news that a caller has given up takes the same way as everything else.
+        # The cancellation travels over the network too, so a partition hides it from the receiver.
         return self.given_up and self._network.reachable(self._src, self.dst)
 
     def _respond(self, request: Request, answer: Answer) -> None:
@@ -194,17 +192,17 @@ class Call:
         scheduler.switch()
 
     def finish(self, outcome: Answer) -> None:
-        """Let the caller go on; the first outcome counts.  Between two steps."""
+        """Wake the caller with ``outcome``, unless the call already has one. Safe to call between steps."""
         if self.outcome is None and not self._source.runtime.group.dead:
             self.outcome = outcome
             self.answered.happen()
 
 
 class Lane:
-    """One direction of a stream: in order, worked off by one task of the receiving server.
+    """One direction of a stream. A single task of the receiving server processes its messages in order.
 
     Attributes:
-        is_broken: whether it has lost a message; none arrives any more.
+        is_broken: Whether a message has been lost. No further messages are delivered after that.
     """
 
     def __init__(self, network: NetworkView, src: str, dst: str, on_break: Callable[[], None]) -> None:
@@ -220,7 +218,7 @@ class Lane:
     def carry(
         self, payload: bytes, receiver: Callable[[], SimRuntime | None], work: Callable[[], None]
     ) -> None:
-        """Bring one message; after a loss nothing arrives any more."""
+        """Send one message, unless an earlier message was lost."""
         network, scheduler = self._network, self._network.scheduler
         scheduler.mix(zlib.crc32(payload))
         if self.is_broken:
@@ -258,7 +256,7 @@ class Lane:
 
 
 class Slot:
-    """A request of a stream, in line for its answer."""
+    """A placeholder that keeps a pipelined request's response in order."""
 
     __slots__ = ("answer",)
 
@@ -283,15 +281,16 @@ class Stream(AppendPipeline):
         src, dst = source.local_address, peer.address
         self._there = Lane(source.network, src, dst, self._lost_a_message)
         self._back = Lane(source.network, dst, src, self._lost_a_message)
-        self._target: TransportView | None = None  # who took the first message: a stream is one connection
-        self._slots: deque[Slot] = deque()  # at the receiver: requests in order of arrival
+        # The transport that received the first message. Like a connection, the stream stays bound to it.
+        self._target: TransportView | None = None
+        self._slots: deque[Slot] = deque()  # the receiver's pending requests, in arrival order
         self._ended = False
         self._failure = ""
 
     def send(self, request: AppendEntriesRequest) -> None:
         self._source.runtime.enter()
         if self._ended or self._failure:
-            raise TransportError(self._describe(self._failure or "it is closed"))
+            raise TransportError(self._describe(self._failure or "the pipeline is closed"))
         payload = PIPELINE.encode_request(request)
         src, dst = self._source.local_address, self._peer.address
         for watcher in self._network.watchers:
@@ -311,7 +310,7 @@ class Stream(AppendPipeline):
         self._end()
 
     def break_off(self, reason: str) -> None:
-        """Let this end know that the stream is of no use any more.  Between two steps."""
+        """Report to the sender that the stream has failed. Safe to call between steps."""
         if self._failure or self._ended:
             return
         self._failure = reason
@@ -380,7 +379,7 @@ class Stream(AppendPipeline):
 
 
 class SnapshotStream:
-    """A snapshot on its way: pieces there, news of room and the answer back."""
+    """A snapshot transfer. Chunks flow to the receiver; flow-control credits and the response flow back."""
 
     def __init__(
         self, source: TransportView, peer: Server, request: InstallSnapshotRequest, sender: SnapshotSender
@@ -393,7 +392,8 @@ class SnapshotStream:
         self._sender = sender
         self._there = Lane(source.network, self.src, self.dst, self._lost_a_message)
         self._back = Lane(source.network, self.dst, self.src, self._lost_a_message)
-        self._target: TransportView | None = None  # who took the first message: a stream is one connection
+        # The transport that received the first message. Like a connection, the stream stays bound to it.
+        self._target: TransportView | None = None
         self._receiver: SnapshotReceiver | None = None
         self._dead_since: float | None = None
 
@@ -412,7 +412,9 @@ class SnapshotStream:
             raise
 
     def look(self) -> None:
-        """Let the sender know that the connection is dead, as soon as a real one would.  On its task."""
+        """Fail the transfer once a real transport would notice the dead connection. Runs on the sender's
+        task.
+        """
         now = self._network.scheduler.time
         if self.is_alive:
             self._dead_since = None
@@ -425,7 +427,7 @@ class SnapshotStream:
 
     @property
     def is_alive(self) -> bool:
-        """Whether each end still acknowledges what the other sends."""
+        """Whether both ends can still acknowledge each other's data."""
         if self._there.is_broken or self._back.is_broken:
             return False
         if self._target is None:
@@ -433,7 +435,7 @@ class SnapshotStream:
         return self._network.serving(self.dst) is self._target and self._has_way()
 
     def _is_reset(self) -> bool:
-        """Whether somebody is there who knows nothing of the connection."""
+        """Return whether the destination is reachable but has restarted since the connection was opened."""
         there = self._network.serving(self.dst)
         return self._target is not None and there not in (None, self._target) and self._has_way()
 
@@ -442,11 +444,11 @@ class SnapshotStream:
         return network.reachable(src, dst) and network.reachable(dst, src)
 
     def break_at_sender(self, reason: str) -> None:
-        """Let the sender know that the stream is of no use any more.  Between two steps."""
+        """Report to the sender that the stream has failed. Safe to call between steps."""
         self._tell(self._source.runtime, partial(self._sender.fail, reason))
 
     def break_at_receiver(self, reason: str) -> None:
-        """Let the receiver know that nothing will come any more.  Between two steps."""
+        """Report to the receiver that the stream has failed. Safe to call between steps."""
         if self._target is not None and self._receiver is not None:
             self._tell(self._target.runtime, partial(self._receiver.fail, reason))
 
@@ -454,7 +456,7 @@ class SnapshotStream:
         if not runtime.group.dead:
             runtime.scheduler.spawn(f"net-{self.dst}-snapshot-broken", news, runtime.group, is_ours=True)
 
-    # -- the sender's tasks ----------------------------------------------------------------------
+    # -- sender side -----------------------------------------------------------------------------
 
     def _carry(self, data: bytes) -> None:
         payload = encode_snapshot_chunk(data)
@@ -474,7 +476,7 @@ class SnapshotStream:
         else:
             self._sender.finish(answer)
 
-    # -- the receiver's tasks --------------------------------------------------------------------
+    # -- receiver side ---------------------------------------------------------------------------
 
     def _begin(self, payload: bytes) -> None:
         target = self._target
@@ -512,12 +514,12 @@ class SnapshotStream:
 
     def _cancelled(self) -> None:
         if self._receiver is not None:
-            self._receiver.fail("the sender cancelled it")
+            self._receiver.fail("the sender canceled the transfer")
 
     def _taken(self) -> None:
         self._back.carry(b"", self._back_runtime, self._sender.make_room)
 
-    # -- both ------------------------------------------------------------------------------------
+    # -- both sides ------------------------------------------------------------------------------
 
     def _there_runtime(self) -> SimRuntime | None:
         serving = self._network.serving(self.dst)

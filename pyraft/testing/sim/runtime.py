@@ -1,13 +1,7 @@
-"""All threads of all servers, one at a time, under a seed and a virtual clock.
+"""The simulated ``Runtime``: clocks, signals, inboxes and locks driven by the scheduler.
 
-Each simulated thread is a real one that holds a raw lock, its *baton*; exactly one has been
-given its baton, so exactly one runs.  Every operation of a ``SimRuntime`` (inboxes, signals,
-locks, clock reads), of the simulated store and of the simulated network is a point where the
-scheduler may give the baton to another runnable task, as its policy says.  When no task can
-run, the virtual clock jumps to the next timer.  So one seed is one schedule.
-
-The thread that made the ``Scheduler`` is its *driver*: a test.  While it runs, all else stands
-still; when it waits (``Scheduler.sleep``, a future's result), the simulation goes on.
+Every operation on a ``SimRuntime``, a simulated store or the simulated network is a switch point, where the
+scheduler may run another task. See ``scheduler.py`` for how tasks are scheduled.
 """
 
 from __future__ import annotations
@@ -27,18 +21,17 @@ from .line_preemption import unseen
 from .scheduler import _EPOCH_NS, _EPSILON, Scheduler
 from .tasks import Group, Killed, SimTask, SimulationError, _of_the_living
 
-logging.getLogger("pyraft").addFilter(_of_the_living)  # a process that crashed reports nothing
+logging.getLogger("pyraft").addFilter(_of_the_living)  # a crashed process must not log
 
 
 class SimClock:
-    """One server's clocks, which need not agree with the truth.
+    """A server's clocks, which can deviate from the true virtual time.
 
-    The monotonic one starts anywhere and runs a little too fast or too slow; the wall clock
-    jumps as well.
+    The monotonic clock starts at an arbitrary offset and can run fast or slow. The wall clock can also jump.
 
     Attributes:
-        held_after_read: draws how many seconds a thread that has read this clock is held before
-            it can use what it read; None = none.
+        held_after_read: An optional function that draws the number of seconds a thread is delayed between
+            reading the clock and using the value.
     """
 
     def __init__(self, scheduler: Scheduler, offset: float = 0.0, rate: float = 1.0) -> None:
@@ -47,35 +40,35 @@ class SimClock:
         self._base_local = offset
         self.rate = rate
         self.wall_offset = 0.0
-        self.slept = 0.0  # seconds that it has missed
+        self.slept = 0.0  # total seconds missed while suspended
         self.held_after_read: Callable[[], float] | None = None
 
     def read(self) -> float:
-        """What it shows now."""
+        """Return the current reading of the monotonic clock."""
         return self._base_local + (self._scheduler.time - self._base_true) * self.rate
 
     def true_instant(self, local: float) -> float:
-        """When it will show ``local``."""
+        """Return the true virtual time at which the clock will read ``local``."""
         return self._base_true + (local - self._base_local) / self.rate + _EPSILON
 
     def drift(self, rate: float) -> None:
-        """Run at another speed from now on."""
+        """Change the clock's speed from now on."""
         self._base_local, self._base_true = self.read(), self._scheduler.time
         self.rate = rate
 
     def sleep(self, since: float) -> None:
-        """Have stood still since it showed ``since``, as on a machine that was asleep."""
+        """Rewind the clock to the reading ``since``, as if the machine had been suspended since then."""
         missed = max(self.read() - since, 0.0)
         self._base_local -= missed
         self.slept += missed
 
     def leap(self, seconds: float) -> None:
-        """Skip ``seconds`` (above 0), as a virtual machine does that was moved."""
+        """Advance the clock by ``seconds``, as can happen when a virtual machine is migrated."""
         self._base_local += max(seconds, 0.0)
 
 
 class SimRuntime(Runtime):
-    """The world as one incarnation of one server sees it; all of them share one scheduler."""
+    """The runtime of one incarnation of a server. All runtimes in a simulation share one scheduler."""
 
     def __init__(
         self, scheduler: Scheduler, group: Group | None = None, clock: SimClock | None = None
@@ -89,7 +82,8 @@ class SimRuntime(Runtime):
         return self.room()
 
     def now(self) -> float:
-        self.scheduler.switch()  # before: what is read is what the thread acts on, perhaps later
+        # Switch before and after the read, because the thread may act on a stale value.
+        self.scheduler.switch()
         local = self.clock.read()
         if self.clock.held_after_read is None:
             self.scheduler.switch()
@@ -104,7 +98,7 @@ class SimRuntime(Runtime):
         return seconds
 
     def measured(self) -> float:
-        return self.clock.read()  # nobody acts on it, so no other thread need come in between
+        return self.clock.read()  # only metrics use this value, so no switch point is needed
 
     def wall_time_ns(self) -> int:
         self.scheduler.switch()
@@ -113,7 +107,7 @@ class SimRuntime(Runtime):
         return wall
 
     def _be_held(self) -> None:
-        """Let time pass between the reading of a clock and its use."""
+        """Let time pass between reading a clock and using the value."""
         scheduler = self.scheduler
         draw = self.clock.held_after_read
         seconds = draw() if draw is not None and not scheduler.undisturbed else 0.0
@@ -141,7 +135,7 @@ class SimRuntime(Runtime):
         return SimInbox(self) if self.scheduler.lines is None else _UnseenInbox(self)
 
     def signal(self) -> Signal:
-        self.scheduler.switch()  # who makes one has looked, and is about to wait
+        self.scheduler.switch()  # The caller has typically just checked a condition and is about to wait.
         return SimSignal(self)
 
     def after_callers(self, call: Callable[[], None]) -> bool:
@@ -149,7 +143,7 @@ class SimRuntime(Runtime):
         draw = scheduler.callers
         if draw is None or scheduler.undisturbed:
             return False
-        self.enter()  # the fault may relent meanwhile
+        self.enter()  # the fault may be healed during this switch
         seconds = draw()
         if seconds is None:
             return False
@@ -174,16 +168,16 @@ class SimRuntime(Runtime):
         return self.scheduler.current.is_ours
 
     def sleep(self, seconds: float) -> None:
-        """Let the current task wait, by this server's clock."""
+        """Suspend the current task for ``seconds``, measured by this server's clock."""
         self.enter()
         self.scheduler.sleep(seconds / self.clock.rate)
 
     def enter(self) -> None:
-        """The switch point in front of an operation on something of this server's.
+        """Mark the switch point that precedes an operation on one of this server's objects.
 
         Raises:
-            Killed: the current task's server has crashed.
-            ServerDownError: this server has crashed, and somebody outside uses what it left.
+            Killed: If the current task's server has crashed.
+            ServerDownError: If this server has crashed and the caller is outside it.
         """
         self.scheduler.switch()
         if self.group.dead:
@@ -191,13 +185,13 @@ class SimRuntime(Runtime):
 
 
 class UnseenRuntime(SimRuntime):
-    """For runs that interrupt between lines: the same, at less cost."""
+    """A ``SimRuntime`` with less tracing overhead, for runs with line preemption."""
 
     now = unseen(SimRuntime.now)  # type: ignore[arg-type]
 
 
 class SimSignal(Signal):
-    """A signal whose waiter is parked."""
+    """A signal that parks the waiting task."""
 
     __slots__ = ("_happened", "_runtime", "_waiter")
 
@@ -212,7 +206,7 @@ class SimSignal(Signal):
         self._runtime.scheduler.switch()
 
     def happen(self) -> None:
-        """As ``set``, without switch points: for what happens between two steps."""
+        """Set the signal without a switch point, for callbacks that run between steps."""
         if not self._happened:
             self._happened = True
             if self._waiter is not None:
@@ -228,7 +222,7 @@ class SimSignal(Signal):
         while not self._happened:
             self._waiter = scheduler.current
             woken = scheduler.park(until, runtime.group)
-            self._waiter = None  # or a late set() would wake it from another wait
+            self._waiter = None  # Otherwise a late set() would wake the task from an unrelated wait.
             if not woken:
                 break
             if runtime.group.dead:
@@ -237,7 +231,7 @@ class SimSignal(Signal):
 
 
 class SimInbox(Inbox):
-    """An inbox whose owner is parked; the rules of ``Inbox.take`` are those of ``ThreadInbox``."""
+    """An inbox that parks its owner while it is empty. Deadlines behave as in ``ThreadInbox``."""
 
     __slots__ = ("_dispose", "_overdue", "_overdue_left", "_queue", "_runtime", "_waiter")
 
@@ -274,7 +268,7 @@ class SimInbox(Inbox):
             self._overdue_left -= 1
             if queue:
                 return queue.popleft()
-            self._overdue_left = 0  # closed meanwhile by another thread
+            self._overdue_left = 0  # another thread closed the inbox
         self._overdue = None
         return None
 
@@ -285,7 +279,7 @@ class SimInbox(Inbox):
         self._drain(dispose)
 
     def _wait(self, deadline: float | None) -> bool:
-        """Wait for an event until ``deadline`` by the owner's clock; return whether one came in time."""
+        """Wait for an event until ``deadline`` on the owner's clock, and return whether one arrived in time."""
         runtime, scheduler = self._runtime, self._runtime.scheduler
         until = None
         while not self._queue:
@@ -305,14 +299,14 @@ class SimInbox(Inbox):
 
 
 class _UnseenInbox(SimInbox):
-    """For runs that interrupt between lines.  Not ``put``: that may call back."""
+    """A ``SimInbox`` with less tracing overhead. ``put`` is still traced because it may invoke a callback."""
 
     __slots__ = ()
     take = unseen(SimInbox.take)  # type: ignore[arg-type]
 
 
 class SimLock(AbstractContextManager[Any]):
-    """A lock that parks whoever finds it taken, and notices a deadlock at once."""
+    """A lock that parks contending tasks and detects deadlocks immediately."""
 
     __slots__ = ("_owner", "_runtime", "_waiting")
 

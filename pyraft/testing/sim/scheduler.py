@@ -1,6 +1,15 @@
-"""Which thread runs, and what time it is: one at a time, under a seed and a virtual clock.
+"""The deterministic scheduler, which runs simulated threads one at a time on a virtual clock.
 
-One file, for whoever changes a wait must see how the baton goes round: a call more for each step would cost as well.
+Only the task that holds the run token executes. At each switch point, the scheduler's policy may pass the
+token to another runnable task. When no task can run, the virtual clock jumps to the next timer. A seed
+therefore determines the entire schedule.
+
+The thread that creates the ``Scheduler``, usually a test, is the driver. All tasks are paused while the
+driver runs. The simulation advances while the driver waits, for example in ``Scheduler.sleep`` or for a
+future's result.
+
+Waiting and token passing are kept in one module because they must be understood together, and because an
+extra function call per step would slow every run.
 """
 
 from __future__ import annotations
@@ -20,27 +29,27 @@ from .tasks import _MASK, DriverTurn, Group, Killed, SimTask, SimulationError, _
 from .threads import Workers, quickest_workers
 
 _STEP = 1e-6
-"""Virtual seconds that a step takes, so that a loop that never waits does not stop the clock."""
+"""Virtual seconds per step. Nonzero, so that a loop that never waits cannot stop the clock."""
 
 _EPSILON = 1e-9
-"""Clocks that drift round; a timer must not fire before its owner's clock shows the instant."""
+"""A margin for rounding in drifting clocks, so that a timer never fires before its owner's clock reaches it."""
 
 _EPOCH_NS = 1_800_000_000 * 10**9
 
 
 class Scheduler:
-    """Runs tasks one at a time.
+    """A scheduler that runs tasks one at a time.
 
     Attributes:
-        time: the true virtual time in seconds; servers see it through their own clocks.
-        steps: how many scheduling decisions were taken.
-        digest: of everything that was decided; equal runs have equal digests.
-        current: the task that runs.
-        failure: the first thing that went wrong; the driver raises it.
-        undisturbed: True while the simulation's own code uses production code, which then is not
-            interrupted between its lines.
-        events: the latest things that happened, for people who read a failure.
-        patience: real seconds after which a task that takes no step is given up.
+        time: The true virtual time in seconds. Servers observe it through their own clocks.
+        steps: The number of scheduling steps so far.
+        digest: A hash of all decisions. Identical runs have identical digests.
+        current: The running task.
+        failure: The first error, which the driver raises.
+        undisturbed: Whether line preemption is suspended because the simulator itself is calling production
+            code.
+        events: The most recent events, for failure reports.
+        patience: The watchdog timeout: real seconds after which a task that takes no step is abandoned.
     """
 
     def __init__(
@@ -51,12 +60,12 @@ class Scheduler:
         keep_events: int = 2000,
         may_share_thread: bool = False,
     ) -> None:
-        """Make the calling thread the driver.
+        """Create a scheduler with the calling thread as its driver.
 
         Args:
-            preempt_lines: the probability of a switch at any line of pyraft's code: slow, and
+            preempt_lines: The probability of a thread switch at each line of pyraft's code. This is slow, but
                 finds races on plain attributes.
-            may_share_thread: no task cares which real thread it runs on (see greenlets.py).
+            may_share_thread: Whether tasks may run as greenlets on one real thread (see ``threads.py``).
         """
         self.seed = seed
         self.time = 0.0
@@ -80,7 +89,7 @@ class Scheduler:
         self._rules: dict[object, Callable[[SimTask], bool]] = {}
         self._watches: list[tuple[SimTask, Callable[[], object]]] = []
         self._driver_ready = False
-        self._stuck: dict[int, SimTask] = {}  # by thread: tasks that were given up
+        self._stuck: dict[int, SimTask] = {}  # abandoned tasks, by thread identifier
         self._guarded_modules: list[str] = []
         self._bound_early: list[Any] = []
         self._killer: SimTask | None = None
@@ -89,21 +98,21 @@ class Scheduler:
         self.current: SimTask = self._driver
         self._is_traced = self.lines is not None and IS_TRACED
 
-    # -- for whoever builds on it --------------------------------------------------------------
+    # -- public interface ------------------------------------------------------------------------
 
     def random(self, stream: str) -> Random:
-        """Numbers for one purpose: taking a stream away does not change the others."""
+        """Return the random stream with this name. Streams are independent, so removing one affects no other."""
         return Random(f"{self.seed}/{stream}")
 
     def fresh_random(self, stream: str) -> Random:
-        """As ``random``, but a later one of the same name goes on differently."""
+        """Return a random stream that differs on each call with the same name."""
         count = self._streams[stream] = self._streams.get(stream, 0) + 1
         return self.random(f"{stream}/{count}")
 
     def spawn(
         self, name: str, run: Callable[[], None], group: Group | None = None, is_ours: bool = False
     ) -> SimTask:
-        """A new task, runnable at once; the caller goes on."""
+        """Create a runnable task without switching to it."""
         self._spawned += 1
         task = SimTask(self, self._spawned, name, group or self.world, run, is_ours)
         for matches in self._rules.values():
@@ -116,20 +125,20 @@ class Scheduler:
         return task
 
     def call_at(self, instant: float, action: Callable[[], None]) -> None:
-        """Call ``action`` once ``instant`` has come, between two steps: it must not wait."""
+        """Call ``action`` at virtual time ``instant``. It runs between steps and must not block."""
         self._timer_number += 1
         heapq.heappush(self._timers, (instant, self._timer_number, action, -1))
 
     def sleep(self, seconds: float) -> None:
-        """Let the current task, or the driver, wait.
+        """Suspend the current task or the driver for ``seconds`` of virtual time.
 
         Raises:
-            BaseException: on the driver, whatever went wrong meanwhile.
+            BaseException: On the driver, any failure that occurred in the meantime.
         """
         self.park(self.time + max(seconds, 0.0))
 
     def hold_up(self, seconds: float) -> None:
-        """Let the current task, or the driver, wait for something that is slow, or because a fault wants it to."""
+        """Sleep for ``seconds``, and record the time as a delay caused by a fault or a slow operation."""
         task = self.current
         task.held_until = self.time + max(seconds, 0.0)
         task.held(self.time)
@@ -137,17 +146,17 @@ class Scheduler:
         task.let_go(self.time)
 
     def wait_until(self, condition: Callable[[], object], until: float | None = None) -> bool:
-        """Let the current task wait until ``condition()`` is true; False if ``until`` came first.
+        """Suspend the current task until ``condition()`` is true, or return False at virtual time ``until``.
 
-        It is looked at whenever a task has waited or ended, between two steps, so it must not wait
-        itself; a time in which nothing happens costs nothing.
+        The condition is evaluated between steps, whenever a task blocks or finishes, and must not block. It
+        is not polled, so idle time costs nothing.
         """
         watch = self.current, condition
         self._watches.append(watch)
         try:
             while True:
                 in_time = self.park(until)
-                if condition():  # it may have changed again before this task's turn came
+                if condition():  # It may have become false again before this task resumed.
                     return True
                 if not in_time:
                     return False
@@ -155,11 +164,11 @@ class Scheduler:
             self._watches.remove(watch)
 
     def tasks(self, group: Group | None = None) -> list[SimTask]:
-        """The tasks that have not ended, oldest first."""
+        """Return the unfinished tasks, oldest first."""
         return list((self._tasks if group is None else group.tasks).values())
 
     def hold(self, rule: object, matches: Callable[[SimTask], bool]) -> None:
-        """Keep the tasks that match from running, those that come later too, until ``unhold(rule)``."""
+        """Keep all current and future tasks that match from running until ``unhold(rule)`` is called."""
         self.unhold(rule)
         self._rules[rule] = matches
         for task in self._tasks.values():
@@ -171,7 +180,7 @@ class Scheduler:
                     task.wants_to_run = True
 
     def unhold(self, rule: object) -> None:
-        """Undo ``hold``; nothing if there is no such rule."""
+        """Remove a hold rule. Do nothing if the rule does not exist."""
         matches = self._rules.pop(rule, None)
         if matches is None:
             return
@@ -184,24 +193,27 @@ class Scheduler:
                     self._make_runnable(task)
 
     callers: Callable[[], float | None] | None = None
-    """How many seconds users' threads that were just answered are on their way: infinite, they never come;
-    None, as without this, nobody is."""
+    """An optional function that draws the seconds until application threads that just received a result
+    submit again.
+
+    It returns infinity if they never do, and None if no such threads are expected.
+    """
 
     held_until = 0.0
-    """When tasks that were kept from running were last let go, in virtual time."""
+    """The virtual time at which a hold rule was last removed."""
 
     @property
     def rules(self) -> int:
-        """How many rules keep tasks from running."""
+        """The number of active hold rules."""
         return len(self._rules)
 
     @property
     def is_holding(self) -> bool:
-        """Whether any tasks are kept from running."""
+        """Whether any hold rule is active."""
         return bool(self._rules)
 
     def kill(self, group: Group) -> None:
-        """End every task of ``group`` where it stands; what it does on its way out has no effect."""
+        """Kill every task in ``group`` immediately. Their cleanup code has no effect on the simulation."""
         group.dead = True
         for task in self.tasks(group):
             task.killed = True
@@ -213,49 +225,50 @@ class Scheduler:
                 self.wake(task)
 
     def close(self) -> None:
-        """Give back what tasks have run on, if all have ended."""
+        """Release the workers, provided that all tasks have finished."""
         if not self._tasks:
             self._workers.close()
 
     def fail(self, error: BaseException) -> None:
-        """Stop the simulation; the driver raises ``error``.  Only the first one counts."""
+        """Stop the simulation and make the driver raise ``error``. Only the first failure is kept."""
         if self.failure is None:
             self.failure = error
             self.note("failure", repr(error))
             self._driver_ready = True
 
     def guard_modules(self, names: Iterable[str]) -> None:
-        """Guard what these modules took from others by ``from ... import``, too (see misuse.py)."""
+        """Also guard the names that these modules bound with ``from ... import`` (see ``determinism.py``)."""
         new = [name for name in names if name not in self._guarded_modules]
         self._guarded_modules += new
         self._bound_early = [*self._bound_early, *bound_early(new)]
 
     def note(self, *event: Any) -> None:
-        """Keep what happened for the report of a failure."""
+        """Record an event for failure reports."""
         self.events.append((self.time, self.current.name, *event))
 
     def mix(self, number: int) -> None:
-        """Let ``number`` count in the digest."""
+        """Mix ``number`` into the digest."""
         self.digest = ((self.digest ^ number) * 0x100000001B3) & _MASK
 
     def stacks(self) -> str:
-        """Where every task stands."""
+        """Return the stack traces of all tasks."""
         parts = []
         for task in self._tasks.values():
-            condition = "runnable" if task.slot >= 0 else "held back" if task.wants_to_run else "waiting"
+            condition = "runnable" if task.slot >= 0 else "held" if task.wants_to_run else "waiting"
             parts.append(f"--- {task.name} ({condition})\n{task.stack()}")
         return "\n".join(parts)
 
     # -- switching -------------------------------------------------------------------------------
 
     def switch(self, may_be_traced: bool = True) -> None:
-        """A point where the current task may be switched out.  On the driver: nothing.
+        """Mark a switch point, where another task may run. On the driver, do nothing.
 
         Raises:
-            Killed: its server has crashed.
+            Killed: If the current task's server has crashed.
         """
         if self._is_traced and may_be_traced and (tracer := gettrace()) is not None:
-            # As unseen() does.  A method that one instance replaces is looked up slowly for all others, too.
+            # This inlines untraced(). Wrapping the method on one instance would slow down its lookup on all
+            # instances.
             settrace(None)
             try:
                 return self.switch(False)
@@ -263,7 +276,7 @@ class Scheduler:
                 settrace(tracer)
         me = self.current
         if me is self._driver:
-            # While all else stands still, a store may be used by other real threads as well.
+            # While the simulation is paused, other real threads may use a simulated store too.
             if self._stuck and get_ident() in self._stuck:
                 raise Killed
             return
@@ -290,9 +303,9 @@ class Scheduler:
                 self._hand_over(me, chosen)
 
     def park(self, until: float | None = None, group: Group | None = None) -> bool:
-        """Wait until ``wake`` (True) or ``until``, an instant of ``time`` (False).
+        """Suspend the current task until it is woken (True) or virtual time reaches ``until`` (False).
 
-        The death of ``group``, if it is given, wakes as well.
+        If ``group`` is given, killing that group also wakes the task.
         """
         if self._is_traced and (tracer := gettrace()) is not None:
             settrace(None)
@@ -336,17 +349,17 @@ class Scheduler:
         return not me.timed_out
 
     def wake(self, task: SimTask) -> None:
-        """Make a task that waits runnable; nothing if it does not wait."""
+        """Make a parked task runnable. Do nothing if the task is not parked."""
         if task.parked and not task.killed:
             task.parked = False
             task.serial += 1
             self._make_runnable(task)
 
     def task_ended(self, task: SimTask) -> Any:
-        """The last act of a task: name the baton of who goes on."""
+        """Remove a finished task and return the run token of the next one."""
         if task.given_up:
             self._stuck.pop(task.ident, None)
-            return None  # its baton was taken away long ago
+            return None  # the task lost the run token when it was abandoned
         if task.slot >= 0:
             self._remove_runnable(task)
         del self._tasks[task.number], task.group.tasks[task.number]
@@ -363,8 +376,9 @@ class Scheduler:
             raise Killed
 
     def _let_run(self, to: SimTask) -> None:
-        """Hand over to a task, and wait for the driver's turn."""
-        early = self._bound_early  # tasks may make it longer
+        """Run tasks, starting with ``to``, with the guards installed until control returns to the driver."""
+        # Tasks may replace the list with a longer one; remove exactly the guards that were installed.
+        early = self._bound_early
         set_up_guards(early)
         try:
             to.turns += 1
@@ -373,10 +387,10 @@ class Scheduler:
             take_down_guards(early)
 
     def _lend(self, to: SimTask) -> None:
-        """Give the driver's baton to a task, and wait for the driver's turn.
+        """Pass the run token from the driver to a task, and wait until it comes back.
 
-        Ctrl-C, or a test's timeout, can strike at the end of any call.  Whatever it finds here, the baton is
-        away: it becomes the failure of the run, and the task goes on to its next step.
+        Ctrl-C or a test timeout can raise an exception after any call here. By then a task already holds the
+        token, so the exception is recorded as the run's failure and the task continues to its next step.
         """
         turn = self._driver.baton = DriverTurn()
         self.current = to
@@ -391,9 +405,13 @@ class Scheduler:
                 self.fail(error)
 
     def _wait_for(self, turn: DriverTurn) -> None:
-        """Return when it has come; give up a task that does not take a step for ``patience``."""
+        """Wait for the driver's token, abandoning the current task if it takes no step for ``patience``
+        seconds.
+        """
         steps, idle = self.steps, 0.0
-        poll = min(self.patience, 1.0)  # in short turns, lest a process that was stopped for long looks stuck
+        # Count short waits instead of elapsed time, so that a process that was suspended does not appear
+        # stuck.
+        poll = min(self.patience, 1.0)
         while not turn.wait(poll):
             if self.steps != steps:
                 steps, idle = self.steps, 0.0
@@ -404,18 +422,18 @@ class Scheduler:
                 turn.has_come = True
 
     def _give_up(self, task: SimTask) -> None:
-        """Take the baton from a task that blocks, or loops, where the scheduler cannot see it."""
+        """Take the run token from a task that blocks or loops outside the scheduler's control."""
         self.fail(
             SimulationError(
                 f"blocked outside the simulation's control: {task.name} has not taken a step for "
-                f"{self.patience:g} real seconds; it waits for something that is not the Runtime's, or loops "
-                f"without end, at\n{task.stack()}\nAll threads:\n{self.stacks()}"
+                f"{self.patience:g} real seconds. It is waiting on an object that the Runtime did not "
+                f"create, or is in an infinite loop, at\n{task.stack()}\nAll threads:\n{self.stacks()}"
             )
         )
         self._stuck[task.ident] = task
         self._workers.give_up()
         for lost in [task, *self._tasks.values()]:
-            if lost.ident == task.ident:  # all that share its thread
+            if lost.ident == task.ident:  # includes all greenlets on the same thread
                 lost.killed = lost.ended = lost.given_up = True
                 lost._joiners.clear()
                 if lost.slot >= 0:
@@ -429,12 +447,12 @@ class Scheduler:
         if get_ident() in self._stuck:
             raise Killed
         raise SimulationError(
-            "a thread that the simulation does not know used it: inside a simulation threads come from the "
-            "Runtime, never from threading; and the thread that made a simulation drives it"
+            "the simulation was used from an unknown thread. Drive it from the thread that created it, and "
+            "create threads inside it with the Runtime, not with threading"
         )
 
     def _next(self) -> SimTask:
-        """Whose turn it is; lets time pass until somebody can run."""
+        """Choose the next task, advancing virtual time until one is runnable."""
         if self._watches:
             self._look()
         timers, runnable = self._timers, self._runnable
@@ -449,14 +467,14 @@ class Scheduler:
                 return chosen
             if not timers:
                 self.fail(
-                    SimulationError(f"deadlock: nothing can run and nothing will happen\n{self.stacks()}")
+                    SimulationError(f"deadlock: no task can run and no timer is pending\n{self.stacks()}")
                 )
                 return self._driver
             self.time = timers[0][0]
             self.digest = ((self.digest ^ hash(self.time)) * 0x100000001B3) & _MASK
 
     def _look(self) -> None:
-        """Wake the tasks for whose sake ``wait_until`` waits for something that is true now."""
+        """Wake the tasks in ``wait_until`` whose conditions are now true."""
         before, self.undisturbed = self.undisturbed, True
         for task, condition in self._watches:
             try:
@@ -510,4 +528,4 @@ class Scheduler:
             me.worker.hand_over(task.baton)
         self._killer = before
         if task.number in self._tasks:
-            raise SimulationError(f"{task.name} went on after its server had crashed\n{task.stack()}")
+            raise SimulationError(f"{task.name} kept running after its server crashed\n{task.stack()}")

@@ -1,4 +1,4 @@
-"""One simulated server, through all its restarts."""
+"""The state of a simulated server that persists across restarts."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ from .tasks import Group
 
 
 class SimServer:
-    """One server, through all its restarts.
+    """A simulated server. The same object represents the server across restarts.
+
+    Each start of the server's process is called an incarnation.
 
     Attributes:
-        raft: the present incarnation's handle, None while it is down or still opening.  A task takes it once:
-            with ``preempt_lines`` the server can crash during any look, even at ``raft.state``.
-        fsm: the present incarnation's state machine.
-        group: the tasks of the present incarnation.
+        raft: The current incarnation's ``Raft``, or None while the server is down or starting. A simulated
+            task should read this attribute only once: with ``preempt_lines``, the server can crash during any
+            access, even ``raft.state``.
+        fsm: The current incarnation's state machine.
+        group: The current incarnation's tasks.
     """
 
     def __init__(self, id: str, disk: SimDisk, clock: SimClock) -> None:
@@ -32,33 +35,36 @@ class SimServer:
         self.group = Group(f"{id}#0")
         self.group.dead = True
         self.incarnation = 0
-        # Any: a story knows when its server is up, and which state machine it has.
+        # Typed as Any because a test knows when its server is up and which state machine it runs.
         self.raft: Raft | Any = None
         self.fsm: Any = None
         self.boot_error: Exception | None = None
         self.is_frozen = False
         self.frozen_at = 0.0
-        self.frozen_clock = 0.0  # what it showed then
-        self.asks_first = False  # its disk was wiped: a start asks the others until it knows its past
-        self.asks: Configuration | None = None  # whom, if not the members that the cluster began with
-        self.is_joining = False  # as Raft.open(joining=True)
+        self.frozen_clock = 0.0  # the server's clock reading at frozen_at
+        # Set after a disk wipe: the server runs discovery at each start until it has stored state.
+        self.asks_first = False
+        # The peers to contact for discovery. None means the initial configuration.
+        self.asks: Configuration | None = None
+        self.is_joining = False  # see Raft.open(joining=True)
         self.fsm_delay = 0.0
         self.fsm_error: BaseException | None = None
-        self.callers: dict[SimSignal, None] = {}  # clients that wait for an answer of this incarnation
+        # Signals of the clients that are waiting for a response from this incarnation.
+        self.callers: dict[SimSignal, None] = {}
 
     @property
     def is_up(self) -> bool:
-        """Whether its process runs (it may have stopped serving by itself)."""
+        """Whether the server's process is running, even if its Raft node has shut down."""
         return not self.group.dead
 
     @property
     def is_serving(self) -> bool:
-        """Whether it runs and has not stopped by itself."""
+        """Whether the server's process is running and its Raft node has not shut down."""
         return self.is_up and self.raft is not None and self.raft.state is not RaftState.SHUTDOWN
 
     @property
     def sessions(self) -> Mapping[str, Session]:
-        """What it knows, as a leader, of those that it sends to, by id; nothing if it does not lead."""
+        """The leader's replication state for each peer, keyed by ID. Empty if the server is not the leader."""
         leadership = self.raft._node.context.leadership if self.raft is not None and self.is_up else None
         return {} if leadership is None else leadership.sessions
 

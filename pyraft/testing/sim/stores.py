@@ -1,9 +1,8 @@
-"""The log and stable store on a simulated disk.
+"""The log store, stable store and snapshot store on a simulated disk.
 
-The snapshots on a simulated disk: they appear whole or not at all, and can be damaged later.
-
-A real snapshot is written beside the others, flushed, renamed and the folder flushed.  So all
-that a power cut decides is whether the one whose closing is under way is there afterwards.
+Snapshots are stored atomically, but can be corrupted later. The real store writes a snapshot under a
+temporary name, syncs it, renames it and syncs the directory. A power loss therefore only determines whether a
+snapshot that was being closed exists afterward.
 """
 
 from __future__ import annotations
@@ -33,25 +32,26 @@ from .runtime import SimRuntime
 from .violation import Violation
 
 LARGEST_KEY_BYTES = 510
-"""As LMDB's, so that a key that a real store refuses is refused here."""
+"""The same limit as LMDB's, so that the simulator rejects the keys that the real store rejects."""
 
 _RETAIN = 2
 
 
 class SimStore(LogStore, StableStore):
-    """One incarnation's handle of a ``SimDisk``; every call is a point where threads may switch."""
+    """One incarnation's log and stable store on a ``SimDisk``. Every call is a switch point."""
 
     def __init__(self, disk: SimDisk, runtime: SimRuntime, is_servers: bool = False) -> None:
         """Open the store on ``disk``.
 
         Args:
-            is_servers: whether a server asks, which knows what it has written.
+            used_by_server: Whether a server uses the store. A server knows which entries it has written, so
+                reading beyond them violates an invariant.
 
         Raises:
-            CorruptStoreError: the file is truncated.
+            CorruptStoreError: If the file is truncated.
         """
         if disk.is_truncated:
-            raise CorruptStoreError(f"the file on {disk.server}'s disk is shorter than it says")
+            raise CorruptStoreError(f"the store file on {disk.server}'s disk is truncated")
         self.directory = f"disk of {disk.server}"
         self._disk = disk
         self._runtime = runtime
@@ -77,10 +77,10 @@ class SimStore(LogStore, StableStore):
         if self._is_servers and self._reaches_beyond_the_disk(first, last):
             self._runtime.scheduler.fail(
                 Violation(
-                    "I9", f"{self._disk.server} asks its store for entry {last}, which it has not written yet"
+                    "I9", f"{self._disk.server} requested entry {last} from its log store before writing it"
                 )
             )
-        logs: list[Log] = []  # in one step, as a read transaction sees one state
+        logs: list[Log] = []  # Read in a single step, because a read transaction sees one consistent state.
         size = 0
         for index in range(first, last + 1):
             log = self._disk.entry(index)
@@ -88,18 +88,22 @@ class SimStore(LogStore, StableStore):
             if not logs or size <= max_bytes:
                 logs.append(log)
             if size > max_bytes:
-                break  # whether there is another one is not asked any more
+                break  # do not probe for the next entry
         if not logs:
             raise LogNotFoundError(first)
         return logs
 
     def _reaches_beyond_the_disk(self, first: int, last: int) -> bool:
-        """A log ends with a new snapshot before its old entries go, so a reader may ask for all up to there."""
+        """Return whether a read extends past the last entry ever written.
+
+        A newly installed snapshot becomes the end of the log before the old entries are deleted, so reads up
+        to a snapshot's index are legitimate.
+        """
         disk = self._disk
         return last > disk.written_to >= first > 0 and all(last > kept.meta.index for kept in disk.snapshots)
 
     def configuration_indexes(self) -> tuple[int, ...]:
-        """Indexes of the configuration entries in the log, newest last."""
+        """Return the indexes of the configuration entries in the log, in ascending order."""
         self._enter()
         return self._disk.configuration_indexes
 
@@ -142,7 +146,7 @@ class SimStore(LogStore, StableStore):
     def _enter(self) -> None:
         self._runtime.enter()
         if self._closed:
-            raise StorageError(f"the store on {self._disk.server}'s disk is closed: open it again to use it")
+            raise StorageError(f"the store on {self._disk.server}'s disk is closed; reopen it before use")
 
     def _staged_value(self) -> tuple[tuple[bytes, bytes], ...]:
         return ((COMMITTED, self._staged.to_bytes(8, "big")),) if self._staged else ()
@@ -151,19 +155,19 @@ class SimStore(LogStore, StableStore):
         runtime, disk = self._runtime, self._disk
         self._enter()
         if self._latched is not None:
-            raise StorageError(f"an earlier write failed, so nothing is written any more: {self._latched}")
+            raise StorageError(f"the store rejects writes because an earlier write failed: {self._latched}")
         if disk.is_full or disk.draws(disk.conditions.full):
             disk.counts["full"] += 1
             self._latched = "the disk was full"
-            raise StoreFullError(f"no room on {disk.server}'s disk")
+            raise StoreFullError(f"no space left on {disk.server}'s disk")
         disk.in_flight = transaction
         runtime.scheduler.hold_up(disk.commit_takes())
         if disk.draws(disk.conditions.io_error):
             disk.counts["io_errors"] += 1
             self._latched = "input/output error"
-            disk.crash()  # landed or not, as in a crash
+            disk.crash()  # as in a crash, the write may or may not survive
             raise StorageError(
-                f"input/output error on {disk.server}'s disk: the commit may or may not have happened"
+                f"input/output error on {disk.server}'s disk: the commit may or may not have been written"
             )
         disk.in_flight = None
         disk.commit(transaction)
@@ -178,19 +182,19 @@ def _check_ascending(logs: Sequence[Log]) -> None:
     previous = 0
     for log in logs:
         if not previous < log.index <= LARGEST_INDEX:
-            raise ConfigError(f"entry {log.index} cannot follow entry {previous}: indexes ascend from 1")
+            raise ConfigError(
+                f"entry {log.index} cannot follow entry {previous}: indexes must be positive and ascending"
+            )
         previous = log.index
 
 
 def _check_key(key: bytes) -> None:
     if len(key) > LARGEST_KEY_BYTES:
-        raise ConfigError(
-            f"a key of {len(key)} bytes is too long for the store: use at most {LARGEST_KEY_BYTES}"
-        )
+        raise ConfigError(f"key must be at most {LARGEST_KEY_BYTES} bytes long, got {len(key)} bytes")
 
 
 class SnapshotReader(io.BytesIO):
-    """The bytes of a snapshot; knows which one."""
+    """A reader for a stored snapshot that also carries the snapshot's metadata."""
 
     def __init__(self, stored: StoredSnapshot) -> None:
         super().__init__(stored.data)
@@ -198,7 +202,7 @@ class SnapshotReader(io.BytesIO):
 
 
 class DraftReader(io.BytesIO):
-    """The bytes of what is no snapshot yet; ``meta`` says where it is to stand."""
+    """A reader for a staged snapshot that is not yet stored. ``meta`` gives its intended log position."""
 
     def __init__(self, data: bytes, meta: SnapshotMeta) -> None:
         super().__init__(data)
@@ -206,7 +210,7 @@ class DraftReader(io.BytesIO):
 
 
 class SimSnapshotStore(SnapshotStore):
-    """One incarnation's handle of the snapshots on a ``SimDisk``; every call is a switch point."""
+    """One incarnation's snapshot store on a ``SimDisk``. Every call is a switch point."""
 
     def __init__(self, disk: SimDisk, runtime: SimRuntime) -> None:
         self._disk = disk
@@ -223,7 +227,7 @@ class SimSnapshotStore(SnapshotStore):
     ) -> SnapshotSink:
         self._runtime.enter()
         if version != VERSION:
-            raise ConfigError(f"snapshot version {version!r} cannot be written: it must be {VERSION}")
+            raise ConfigError(f"snapshot version must be {VERSION}, got {version!r}")
         self._runtime.scheduler.hold_up(self._disk.beginning_takes())
         self._disk.snapshots_begun += 1
         id = f"{term}-{index}-{self._disk.snapshots_begun}"
@@ -239,9 +243,9 @@ class SimSnapshotStore(SnapshotStore):
         for stored in self._disk.snapshots:
             if stored.meta.id == id:
                 if stored.is_damaged:
-                    raise CorruptStoreError(f"the snapshot {id} on {self._disk.server}'s disk is damaged")
+                    raise CorruptStoreError(f"snapshot {id} on {self._disk.server}'s disk is corrupt")
                 return stored.meta, SnapshotReader(stored)
-        raise RaftError(f"there is no snapshot {id!r} on {self._disk.server}'s disk")
+        raise RaftError(f"snapshot {id!r} not found on {self._disk.server}'s disk")
 
 
 class _SimSink(SnapshotSink):
@@ -259,37 +263,37 @@ class _SimSink(SnapshotSink):
     def write(self, data: bytes) -> int:
         self._runtime.enter()
         if self._is_over:
-            raise StorageError(f"the snapshot {self.id} is closed or cancelled")
+            raise StorageError(f"snapshot {self.id} is closed or cancelled")
         if self._disk.is_full:
-            raise StoreFullError(f"no room for a snapshot on {self._disk.server}'s disk")
+            raise StoreFullError(f"no space left for a snapshot on {self._disk.server}'s disk")
         self._parts.append(bytes(data))
         return len(data)
 
     def read_back(self) -> BinaryIO:
         self._runtime.enter()
         if self._is_over:
-            raise StorageError(f"the snapshot {self.id} is closed or cancelled")
+            raise StorageError(f"snapshot {self.id} is closed or cancelled")
         return DraftReader(b"".join(self._parts), self._meta)
 
     def close(self) -> None:
         disk, runtime = self._disk, self._runtime
         runtime.enter()
         if self._is_cancelled:
-            raise RaftError(f"the snapshot {self.id} was cancelled")
+            raise RaftError(f"snapshot {self.id} was cancelled")
         if self._is_over:
             return
         self._is_over = True
         data, meta = b"".join(self._parts), self._meta
         stored = StoredSnapshot(replace(meta, size=len(data), lineage=self.lineage), data)
         if disk.is_full:
-            raise StoreFullError(f"no room for a snapshot on {disk.server}'s disk")
+            raise StoreFullError(f"no space left for a snapshot on {disk.server}'s disk")
         disk.closing.append(stored)
         runtime.scheduler.hold_up(disk.commit_takes())
         if stored not in disk.closing or disk.draws(disk.conditions.io_error):
             if stored in disk.closing:
                 disk.settle_snapshot(stored)
             raise StorageError(
-                f"input/output error on {disk.server}'s disk: the snapshot may or may not be there"
+                f"input/output error on {disk.server}'s disk: the snapshot may or may not have been written"
             )
         disk.closing.remove(stored)
         disk.keep_snapshot(stored, _RETAIN)

@@ -1,4 +1,4 @@
-"""Threads of a simulation, of which the scheduler lets one run at a time."""
+"""Simulated threads (tasks), which the scheduler runs one at a time."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ _MASK = (1 << 64) - 1
 
 
 class Killed(BaseException):
-    """Raised in every task of a crashed server where it would have gone on."""
+    """Raised in every task of a crashed server, at the point where the task would have resumed."""
 
 
 class SimulationError(Exception):
-    """The simulation cannot go on: a deadlock, a thread that died, or a misuse."""
+    """The simulation cannot continue: a deadlock, an uncaught exception in a thread, or invalid use."""
 
 
 class ServerDownError(SimulationError):
-    """Something of a crashed server was used from outside; take the restarted one's."""
+    """An object of a crashed server was used from outside. Use the restarted server's object instead."""
 
 
 class Group:
-    """Tasks that live and die together: one incarnation of one server, or the world outside.
+    """Tasks that are killed together: one incarnation of a server, or everything outside the servers.
 
     Attributes:
-        watch: called at every switch point of its tasks, before anybody else runs.
-        tasks: those that have not ended, by number, oldest first.
+        watch: A callback invoked at every switch point of the group's tasks, before any other task runs.
+        tasks: The unfinished tasks, keyed by number, oldest first.
     """
 
     __slots__ = ("dead", "name", "tasks", "watch")
@@ -46,10 +46,10 @@ class Group:
         self.watch: Callable[[], None] | None = None
 
     def check_alive(self) -> None:
-        """Raise ServerDownError if it was killed."""
+        """Raise ServerDownError if the group has been killed."""
         if self.dead:
             raise ServerDownError(
-                f"{self.name} has crashed: nothing of that incarnation can be used any more"
+                f"{self.name} has crashed; objects from that incarnation can no longer be used"
             )
 
     def __repr__(self) -> str:
@@ -57,10 +57,11 @@ class Group:
 
 
 class DriverTurn:
-    """The driver's baton, made anew for each wait.
+    """The driver's run token. A new one is created for each wait.
 
-    Whoever is interrupted cannot tell a lock that it just took from one that nobody has released yet.  So
-    the turn says itself whether it has come, and is never used again.
+    If an exception such as KeyboardInterrupt interrupts the wait, the driver cannot know whether it had just
+    acquired the lock or the lock was never released. The token therefore records its release in a flag, and
+    is never reused.
     """
 
     __slots__ = ("_lock", "has_come")
@@ -71,23 +72,23 @@ class DriverTurn:
         self._lock.acquire()
 
     def release(self) -> None:
-        """It is the driver's turn now."""
+        """Allow the driver to run."""
         self.has_come = True
         self._lock.release()
 
     def wait(self, timeout: float) -> bool:
-        """Whether it has come, after so many real seconds at most."""
+        """Wait up to ``timeout`` real seconds, and return whether the token has been released."""
         self._lock.acquire(timeout=timeout)
         return self.has_come
 
 
 class Worker(Protocol):
-    """Runs one task after the other.
+    """A thread or greenlet that runs tasks one after another.
 
     Attributes:
-        ident: of the real thread.
-        baton: what the task that runs names to let this one go on.
-        bell: what the driver releases for that, once the task is the scheduler's current one.
+        ident: The identifier of the real thread.
+        run_token: The object that the running task passes to ``switch_to`` to resume this worker.
+        wakeup: The lock that the driver releases to resume this worker, after making its task current.
     """
 
     ident: int
@@ -95,13 +96,13 @@ class Worker(Protocol):
     bell: Lock
 
     def hand_over(self, baton: Any) -> None:
-        """Let its owner go on, who may be the driver, and wait for the own turn."""
+        """Resume the owner of ``run_token``, which may be the driver, and wait to be resumed."""
 
     def retire(self) -> None:
-        """The task ends: the next one may be given to this worker."""
+        """Mark the worker as idle, so that it can be given another task."""
 
     def frame(self) -> FrameType | None:
-        """Where the task stands."""
+        """Return the task's current stack frame."""
 
 
 class LineHooks(Protocol):
@@ -113,7 +114,7 @@ class LineHooks(Protocol):
 
 
 class OwnedLock(Protocol):
-    """A lock as deadlock detection sees it."""
+    """The part of a lock that deadlock detection uses."""
 
     _owner: SimTask | None
 
@@ -147,10 +148,10 @@ class SimTask(Task):
     """A simulated thread.
 
     Attributes:
-        number: in order of creation; names it in the digest.
-        group: what it dies with.
-        is_ours: a thread of pyraft's own, which must not wait for pyraft.
-        worker: what it runs on; the driver has none.
+        number: The task's position in creation order, which identifies it in the digest.
+        group: The group that the task is killed with.
+        is_internal: Whether this is one of pyraft's own threads, which must not block on pyraft's futures.
+        worker: The worker that runs the task. The driver has none.
     """
 
     worker: Worker
@@ -170,55 +171,59 @@ class SimTask(Task):
         self.is_ours = is_ours
         self.ident = 0
         self.baton: Any = None
-        self.turns = 0  # how often it was chosen when another had run
-        self.slot = -1  # its place among the runnable tasks, or -1
-        self.holds = 0  # how many rules keep it from running
-        self.held_until = 0.0  # the end of what holds it up, in virtual time, where that is known before
+        self.turns = 0  # number of times the scheduler switched to this task
+        self.slot = -1  # index in the list of runnable tasks, or -1
+        self.holds = 0  # number of hold rules that keep the task from running
+        self.held_until = 0.0  # virtual time at which the current delay ends, if known
         self.was_ever_held = False
-        self._held_by = 0  # rules, and what is slow
+        self._held_by = 0  # number of active hold rules and delays
         self._held_since = 0.0
-        self._held_before = 0.0  # virtual seconds, before that
-        self.wants_to_run = False  # it would be runnable but for the holds
-        self.serial = 0  # of its waits: a timer of an earlier wait is stale
+        self._held_before = 0.0  # virtual seconds held before _held_since
+        self.wants_to_run = False  # the task would be runnable if it were not held
+        self.serial = 0  # Identifies the current wait, so that timers from earlier waits are ignored.
         self.timed_out = False
         self.parked = False
         self.killed = False
         self.ended = False
-        self.given_up = False  # it blocks, or loops, where the scheduler cannot see it
+        self.given_up = False  # the task blocked or looped outside the scheduler's control
         self.waits_for: OwnedLock | None = None
-        self.waits_in: Group | None = None  # whose thing it waits for
+        self.waits_in: Group | None = None  # the group that owns the object being waited on
         self._scheduler = scheduler
         self._run: Callable[[], None] | None = run
         self._joiners: list[SimTask] = []
 
     def held(self, now: float) -> None:
-        """A rule, or something that is slow, holds it up from ``now`` on."""
+        """Record that a hold rule or a delay holds the task from ``now`` on."""
         if not self._held_by:
             self._held_since = now
         self._held_by += 1
         self.was_ever_held = True
 
     def let_go(self, now: float) -> None:
-        """One of those does so no more."""
+        """Record that one hold rule or delay has ended."""
         self._held_by -= 1
         if not self._held_by:
             self._held_before += now - self._held_since
 
     @property
     def is_held(self) -> bool:
-        """Whether it could go on but for a fault, or for something that is slow."""
+        """Whether a fault or a slow operation is holding the task."""
         return self._held_by > 0
 
     def held_for(self, now: float) -> float:
-        """Virtual seconds in which it was held up since it began."""
+        """Return the total virtual seconds for which the task has been held."""
         return self._held_before + (now - self._held_since if self._held_by else 0.0)
 
     def prepare(self, worker: Worker) -> None:
-        """Run on ``worker``, which waits for its baton."""
+        """Assign the task to ``worker``, which is waiting for its run token."""
         self.worker, self.baton, self.ident = worker, worker.baton, worker.ident
 
     def execute(self) -> Any:
-        """The task's life, on its worker; return the baton of who goes on, None if the task was given up."""
+        """Run the task to completion on its worker.
+
+        Returns:
+            The run token of the next task, or None if the scheduler has abandoned this one.
+        """
         scheduler = self._scheduler
         run, self._run = self._run, None
         assert run is not None
@@ -238,10 +243,10 @@ class SimTask(Task):
         return scheduler.task_ended(self)
 
     def refuse(self, why: str) -> None:
-        """It did what cannot be simulated.
+        """Fail the simulation because the task made a call that cannot be simulated.
 
         Raises:
-            SimulationError: always, unless its server has crashed; the driver raises it, too.
+            SimulationError: Always, unless the task's server has crashed. The driver raises it too.
         """
         if not self.killed:
             error = SimulationError(why)
@@ -249,9 +254,9 @@ class SimTask(Task):
             raise error
 
     def retire(self) -> None:
-        """Give the thread back; wake whoever waits for the end."""
+        """Release the worker and wake the tasks that are joining this one."""
         self.ended = True
-        self.parked = False  # it was killed in a wait whose timer still runs
+        self.parked = False  # The task may have been killed during a wait whose timer is still pending.
         self.worker.retire()
         for joiner in self._joiners:
             self._scheduler.wake(joiner)
@@ -286,11 +291,11 @@ def _of_the_living(record: logging.LogRecord) -> bool:
 def _died_of(task: SimTask, error: BaseException) -> BaseException:
     if isinstance(error, SimulationError):
         return error
-    failure = SimulationError(f"the thread {task.name} died of {error!r}")
+    failure = SimulationError(f"thread {task.name} died with {error!r}")
     failure.__cause__ = error
     return failure
 
 
 def _raise_in_thread(ident: int, error: type[BaseException]) -> None:
-    """Raise ``error`` in a thread at its next instruction of Python, unless it never comes there."""
+    """Raise ``error`` in another thread when that thread next executes Python bytecode, if it ever does."""
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), ctypes.py_object(error))

@@ -1,12 +1,13 @@
-"""What a simulated task runs on: a real thread, which waits for its baton.
+"""The workers that run simulated tasks: real threads or greenlets.
 
-All tasks of a simulation on one real thread, where the package greenlet is installed.
+By default, each task runs on a real thread that blocks until it receives the run token. If the greenlet
+package is installed, all tasks can instead share one real thread. Switching then avoids the kernel, and the
+run is identical step for step. The driver keeps its own thread, so it can still handle Ctrl-C and detect a
+stuck task.
 
-A hand-over then needs no help of the kernel, and the run is the same step by step.  The driver keeps its own thread,
-so that it still sees Ctrl-C and a task that is stuck.
-
-Not for users' state machines, whose servers would share a ``threading.local``.  From Python 3.12 on not where lines are
-interrupted either: there they are watched by thread (line_preemption.py).
+Greenlets are not used with users' state machines, because all servers would share any ``threading.local``. On
+Python 3.12 and later they are not used with line preemption either, which tracks tasks by thread (see
+``line_preemption.py``).
 """
 
 from __future__ import annotations
@@ -25,19 +26,19 @@ from .tasks import DriverTurn, SchedulerView, SimTask, Worker
 
 
 class Workers:
-    """Gives each task of a scheduler a real thread; all simulations of the process share those that are idle."""
+    """A pool that runs each task on a real thread. Idle threads are shared by all simulations in the process."""
 
     def take(self, task: SimTask) -> Worker:
-        """A worker that begins with ``task`` when it is given its baton."""
+        """Return a worker that starts ``task`` when it receives the run token."""
         worker = _idle_workers.pop() if _idle_workers else _ThreadWorker()
         worker.task = task
         return worker
 
     def give_up(self) -> None:
-        """The task that runs will never give its baton away."""
+        """Abandon the running task's thread, which will never pass the run token on."""
 
     def close(self) -> None:
-        """No task is left."""
+        """Release the pool's resources after all tasks have finished."""
 
 
 class _ThreadWorker:
@@ -68,8 +69,9 @@ class _ThreadWorker:
         unwatch_thread()
 
     def _run_task(self) -> Any:
-        """A call of its own, or the task and all it refers to would live until the next one."""
-        task, self.task = self.task, None  # before it runs: at its end this thread may get the next task
+        """Run the assigned task. This is a separate method so that an idle thread keeps no reference to it."""
+        # Clear the field first, because this worker may be assigned its next task as this one finishes.
+        task, self.task = self.task, None
         assert task is not None
         watch_thread(task)
         return task.execute()
@@ -80,13 +82,13 @@ _cpu: int | None = None
 
 
 def settle_this_thread() -> None:
-    """Make the calling thread quick at handing a baton around."""
+    """Tune the calling thread's OS scheduling for fast token passing."""
     _pin_this_thread()
     _never_interrupt_others()
 
 
 def _pin_this_thread() -> None:
-    """Threads that hand a baton around are three to fourteen times faster on one CPU."""
+    """Pin the calling thread to one CPU, which makes token passing 3 to 14 times faster."""
     global _cpu
     if not hasattr(os, "sched_setaffinity"):
         return
@@ -96,26 +98,26 @@ def _pin_this_thread() -> None:
     try:
         os.sched_setaffinity(0, {_cpu})
     except OSError:
-        pass  # a container may forbid it; it is only slower
+        pass  # a container may forbid this, which only costs speed
 
 
 def _never_interrupt_others() -> None:
-    """Whoever gives the baton away goes on until it waits.
+    """Use batch scheduling, so that a thread that passes the run token keeps the CPU until it blocks.
 
-    Otherwise the thread that is woken takes the CPU at once, finds the interpreter taken, and gives the CPU back:
-    three switches instead of one.
+    Otherwise the woken thread preempts it, finds the GIL held, and yields the CPU again, which takes three
+    context switches instead of one.
     """
     if hasattr(os, "sched_setscheduler") and os.sched_getscheduler(0) == os.SCHED_OTHER:
-        with suppress(OSError):  # a container may forbid it; it is only slower
+        with suppress(OSError):  # a container may forbid this, which only costs speed
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 @contextmanager
 def one_cpu() -> Iterator[None]:
-    """Keep the calling thread on the CPU that all simulated threads run on."""
+    """Pin the calling thread to the simulated threads' CPU for the duration of the block."""
     before = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else None
     if before == {_cpu}:
-        before = None  # it is there already, and whoever put it there takes it back
+        before = None  # Already pinned. The code that pinned the thread restores its affinity.
     else:
         _pin_this_thread()
     try:
@@ -126,7 +128,7 @@ def one_cpu() -> Iterator[None]:
 
 
 def quickest_workers(scheduler: SchedulerView) -> Workers:
-    """Greenlets if there are any, and no debugger or measure of coverage follows threads."""
+    """Return a greenlet pool if greenlet is installed and no tracing prevents it, otherwise a thread pool."""
     try:
         import greenlet
     except ImportError:
@@ -137,7 +139,7 @@ def quickest_workers(scheduler: SchedulerView) -> Workers:
 
 
 class Greenlets(Workers):
-    """Gives each task of ``scheduler`` a greenlet."""
+    """A pool that runs each of the scheduler's tasks on a greenlet."""
 
     def __init__(self, scheduler: SchedulerView, greenlet: Any) -> None:
         self._scheduler = scheduler
@@ -163,10 +165,10 @@ class Greenlets(Workers):
 
 
 class _Carrier:
-    """The real thread.  To the guards (misuse.py) it is the task that runs.
+    """The real thread that hosts the greenlets. It represents the running task to the determinism guards.
 
     Attributes:
-        home: the greenlet that waits while it is the driver's turn.
+        home: The greenlet that waits while the driver runs.
     """
 
     def __init__(self, scheduler: SchedulerView, greenlet: Any) -> None:
@@ -191,12 +193,12 @@ class _Carrier:
 
     @property
     def _running(self) -> SimTask:
-        """Not the scheduler's current task, which is the driver once this one was given up."""
+        """The task of the current greenlet. Once that task is abandoned, ``scheduler.current`` is the driver."""
         task: SimTask = self.greenlet.getcurrent().task
         return task
 
     def end(self) -> None:
-        """End the thread, on which no task is left."""
+        """Stop the thread. All tasks must have finished."""
         self._is_over = True
         self.bell.release()
         self.thread.join()
@@ -213,13 +215,14 @@ class _Carrier:
             turn = self._let_run(self._scheduler.current.baton)
             unwatch_thread()
         while self.idle:
-            self.idle.pop().baton.switch()  # without a task it ends
+            self.idle.pop().baton.switch()  # a greenlet without a task exits
 
     @staticmethod
     def _let_run(baton: Any) -> DriverTurn | None:
-        """Until it is the driver's turn; None if a task that was given up has ended.
+        """Run greenlets until the driver is next, and return its token, or None if an abandoned task
+        finished.
 
-        Every greenlet begins from here, for it begins at the depth of recursion of whoever starts it.
+        All greenlets are started from here, because a greenlet inherits the recursion depth of its starter.
         """
         while baton is not None and type(baton) is not DriverTurn:
             baton = baton.switch()
@@ -236,7 +239,7 @@ class _GreenWorker:
         self._carrier = carrier
 
     def hand_over(self, baton: Any) -> None:
-        if type(baton) is DriverTurn or not baton:  # false before it has begun
+        if type(baton) is DriverTurn or not baton:  # a greenlet is falsy until it starts
             self._carrier.home.switch(baton)
         else:
             baton.switch()
@@ -246,7 +249,7 @@ class _GreenWorker:
 
     def frame(self) -> FrameType | None:
         if not self.baton:
-            return None  # it has not begun
+            return None  # the greenlet has not started
         waiting: FrameType | None = self.baton.gr_frame
         return waiting or sys._current_frames().get(self.ident)
 
@@ -261,7 +264,10 @@ class _GreenWorker:
 
 
 class _TracedWorker(_GreenWorker):
-    """The tracer, and whether Python is in the middle of calling it, belong to the thread: each task keeps its own."""
+    """A greenlet worker that saves and restores the tracing state, which Python keeps per thread.
+
+    That state consists of the trace function and whether a call to it is in progress.
+    """
 
     def hand_over(self, baton: Any) -> None:
         tracer = sys.gettrace()

@@ -1,11 +1,16 @@
-"""What a broken promise raises."""
+"""The exception raised when a simulation violates an invariant."""
 
 from __future__ import annotations
 
 
 class Violation(AssertionError):
-    """A promise is broken; ``promise`` names it."""
+    """An invariant was violated.
+
+    Attributes:
+        invariant: The ID of the violated invariant, such as ``"I5"``.
+        promise: Alias of ``invariant``.
+    """
 
     def __init__(self, promise: str, what: str) -> None:
         super().__init__(f"{promise}: {what}")
-        self.promise = promise
+        self.invariant = self.promise = promise
