@@ -1,6 +1,7 @@
-"""Asks a server something on a thread of its own program, as that program would, and waits for the answer.
+"""Calls made on a simulated server's application thread.
 
-Lets a leader send its newest snapshot to a server at any moment, whether that needs it or not.
+``call_api`` invokes a ``Raft`` method as an application would and waits for the result. ``spawn_sender``
+makes a leader send its newest snapshot to a peer, whether or not the peer needs it.
 """
 
 from __future__ import annotations
@@ -21,19 +22,20 @@ from ..sim.server import SimServer
 from .cluster import BaseCluster
 
 Question = Callable[["Raft"], "Future[Any]"]
-"""Makes a future, as ``lambda raft: raft.verify_leader()``."""
+"""A function that starts an operation and returns its future, such as ``lambda raft: raft.verify_leader()``."""
 
 
 class Reply:
-    """What became of one question.
+    """The outcome of one API call.
 
     Attributes:
-        future: what the question made, if it did.
-        error: None once it succeeded; TimeoutError while there is no answer.
-        looked: what ``look`` returned.
-        is_overtaken: between the answer and the end of ``look`` the state machine began to take another state.
-        asked_at: the instant of the question.
-        looked_at: the instant at which ``look`` had returned, 0 before.
+        future: The future that the call returned, if any.
+        error: None after success, and a TimeoutError while the call is pending.
+        observed: The return value of the ``observe`` callback.
+        raced_with_restore: Whether the state machine started a restore between the result and the end of
+            ``observe``.
+        called_at: The virtual time of the call.
+        observed_at: The virtual time at which ``observe`` returned, or 0 until then.
     """
 
     def __init__(self) -> None:
@@ -55,13 +57,13 @@ def ask(
     target: str | None = None,
     look: Callable[[], Any] = lambda: None,
 ) -> Reply:
-    """Ask ``question`` on a thread of ``server``'s process; the judge looks at the answer.
+    """Run ``call`` on a thread of the server's process, and have the checker verify the result.
 
-    Returns within ``patience`` virtual seconds and a little, whatever happens to the server.
+    Returns shortly after ``timeout`` virtual seconds at the latest, whatever happens to the server.
 
     Args:
-        target: who is to lead, of a transfer.
-        look: called on that thread at once when the answer is a success.
+        target: The ID of the intended leader, for a leadership transfer.
+        observe: A callback invoked on the same thread immediately after a successful result.
     """
     reply = Reply()
     raft = server.raft
@@ -71,7 +73,7 @@ def ask(
     server.callers[over] = None
 
     def work() -> None:
-        reply.asked_at, reply.error = cluster.now, TimeoutError("no answer")
+        reply.asked_at, reply.error = cluster.now, TimeoutError("no response")
         asked = cluster.checker.questions.asking(server, kind, target)
         try:
             reply.future = future = question(raft)
@@ -87,19 +89,20 @@ def ask(
 
     cluster.scheduler.spawn(f"user-{server.id}-{kind.value}", work, server.group)
     if not over.wait(patience + 1.0) and not reply.asked_at:
-        reply.error = TimeoutError("no answer")  # that thread stands still, and may ask when it goes on
+        # The thread is paused, and may still make the call when it resumes.
+        reply.error = TimeoutError("no response")
     server.callers.pop(over, None)
     return reply
 
 
 class Taken:
-    """Whether the snapshot that is to be sent is there."""
+    """The progress of ``spawn_sender``. ``is_ready`` becomes True once the snapshot has been taken."""
 
     is_due = False
 
 
 def spawn_sender(cluster: BaseCluster, leader: SimServer, peer: SimServer, after: float = 0.0) -> Taken:
-    """Let the leader take a snapshot and send it ``after`` so long; return what tells when it is taken."""
+    """Make the leader take a snapshot and send it to ``peer`` ``after`` seconds later."""
     taken, raft = Taken(), leader.raft
     if raft is None or not leader.is_serving:
         return taken
@@ -109,7 +112,7 @@ def spawn_sender(cluster: BaseCluster, leader: SimServer, peer: SimServer, after
 
 
 def _send(cluster: BaseCluster, raft: Raft, peer: SimServer, taken: Taken, after: float) -> None:
-    """On a thread of the leader's process."""
+    """Take and send the snapshot. Runs on a thread of the leader's process."""
     node = raft._node.context
     leadership = node.leadership
     if leadership is None:
