@@ -110,11 +110,12 @@ class SimDisk:
         conditions: The disk's current speed and reliability.
         slow_until: The virtual time until which every commit takes ``slow_by`` seconds longer.
         in_flight: The transaction that is being committed, or None.
-        lands: The probability that a write survives if the server crashes while it is in flight.
+        survival_probability: The probability that a write survives if the server crashes while it is in
+            flight.
         sync: The durability mode. In any mode but ``FULL``, a power loss can undo completed commits.
         is_truncated: Whether the file is shorter than its header states, so that opening a store fails.
         counts: Counters of commits and injected faults.
-        written_to: The highest entry index ever written to the disk.
+        max_index_written: The highest entry index ever written to the disk.
     """
 
     def __init__(self, scheduler: Scheduler, server: str, watchers: Sequence[DiskWatcher] = ()) -> None:

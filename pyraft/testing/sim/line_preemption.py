@@ -76,7 +76,7 @@ def unseen(call: Callable[P, T]) -> Callable[P, T]:
     if not IS_TRACED:
         return call
 
-    def untraced(*args: P.args, **kwargs: P.kwargs) -> T:
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
         # This is None inside another untraced call. On the driver, any tracer belongs to a debugger.
         before = sys.gettrace()
         if before is None:
@@ -87,7 +87,7 @@ def unseen(call: Callable[P, T]) -> Callable[P, T]:
         finally:
             sys.settrace(before)
 
-    return untraced
+    return wrapper
 
 
 class LinePreemption(ABC):

@@ -46,10 +46,10 @@ class Scheduler:
         digest: A hash of all decisions. Identical runs have identical digests.
         current: The running task.
         failure: The first error, which the driver raises.
-        undisturbed: Whether line preemption is suspended because the simulator itself is calling production
-            code.
+        preemption_suspended: Whether line preemption is suspended because the simulator itself is calling
+            production code.
         events: The most recent events, for failure reports.
-        patience: The watchdog timeout: real seconds after which a task that takes no step is abandoned.
+        watchdog_timeout: Real seconds after which a task that takes no step is abandoned.
     """
 
     def __init__(

@@ -104,7 +104,7 @@ def test_streams_that_end_again_and_again(cluster, monkeypatch):
     monkeypatch.setattr(NodeLog, "stage", forgetful)
 
     # Whichever judge is first: it asks the store for what it has not written yet, and its streams end.
-    seen = r"nothing is wrong, and n\d began \d+ streams|I9: n\d asks its store|entries too many in memory"
+    seen = r"nothing is wrong, and n\d began \d+ streams|I9: n\d requested entry|entries too many in memory"
     with pytest.raises(Violation, match=seen):
         cluster.check()
 

@@ -44,11 +44,11 @@ MISUSES = {
     "time.time_ns": (lambda: time.time_ns(), "log.appended_at"),
     "time.monotonic": (lambda: time.monotonic(), "Runtime.now()"),
     "time.localtime": (lambda: time.localtime(), "log.appended_at"),
-    "time.sleep": (lambda: time.sleep(0), "blocks the whole simulation"),
+    "time.sleep": (lambda: time.sleep(0), "blocks the entire simulation"),
     "threading.Lock": (lambda: threading.Lock().acquire(), "the Runtime (spawn, lock"),
     "threading.RLock": (lambda: threading.Condition(), "the Runtime (spawn, lock"),
     "threading.Thread.start": (lambda: threading.Thread.start(OUTSIDE), "the Runtime (spawn, lock"),
-    "threading.Event.wait": (lambda: OUTSIDE[3].wait(0), "blocks the whole simulation"),
+    "threading.Event.wait": (lambda: OUTSIDE[3].wait(0), "blocks the entire simulation"),
     "queue.SimpleQueue": (lambda: queue.SimpleQueue(), "the Runtime (spawn, lock"),
     "queue.Queue.get": (lambda: OUTSIDE[1].get(False), "the Runtime (spawn, lock"),
     "random.random": (lambda: random.random(), "Runtime.random()"),
@@ -308,7 +308,7 @@ def test_a_stranger_must_not_use_the_simulation():
     thread.join()
     cluster.close()
 
-    assert "a thread that the simulation does not know" in errors[0]
+    assert "the simulation was used from an unknown thread" in errors[0]
 
 
 def test_many_clusters_do_not_pile_up_threads_or_memory():

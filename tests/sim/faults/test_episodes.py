@@ -121,9 +121,9 @@ def test_a_command_line_that_asks_for_them_gets_what_such_seeds_have():
 
 
 def test_they_are_refused_beside_another_fault():
-    with pytest.raises(ConfigError, match="'episodes' is judged as if nothing else went wrong"):
+    with pytest.raises(ConfigError, match="'episodes' cannot be combined with other faults"):
         SimCluster(3, 1, faults=[Crash(), Episodes()])
-    with pytest.raises(ConfigError, match="give it a run of its own"):
+    with pytest.raises(ConfigError, match="Run it separately"):
         Options(faults=("episodes", "crash")).scenario(1)
 
 

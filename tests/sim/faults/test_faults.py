@@ -390,7 +390,7 @@ def test_the_thaw_comes_when_the_next_leader_has_committed(start):
 @pytest.mark.parametrize("kind", [KINDS[0], CrashWithUncommitted])
 def test_rates_that_are_no_seconds_are_refused(kind, what, seconds):
     with pytest.raises(
-        ConfigError, match=f"{kind.name}: {what}={seconds!r} is not a number of seconds above 0"
+        ConfigError, match=f"{kind.name}: {what} must be a positive number of seconds, got {seconds!r}"
     ):
         kind(**{what: seconds})
 

@@ -52,34 +52,34 @@ def cluster():
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        ({"servers": 0}, "servers=0 is not a number of servers"),
-        ({"servers": -1}, "servers=-1"),
-        ({"servers": 2.5}, "servers=2.5"),
-        ({"servers": True}, "servers=True"),
-        ({"servers": ["n1", "n2"]}, "servers="),
-        ({"seed": True}, "seed=True is not a whole number"),
-        ({"seed": 1.5}, "seed=1.5"),
-        ({"seed": "7"}, "seed='7'"),
-        ({"seed": None}, "seed=None"),
-        ({"fsm": int}, "not an instance of a subclass of pyraft.FSM"),
-        ({"fsm": KvFsm()}, "is a state machine: pass its class"),
-        ({"fsm": Needs}, "cannot be built: TypeError.*without arguments"),
-        ({"fsm": lambda: 1 / 0}, "cannot be built: ZeroDivisionError"),
+        ({"servers": 0}, "servers must be a positive integer, got 0"),
+        ({"servers": -1}, "servers must be .*, got -1"),
+        ({"servers": 2.5}, "servers must be .*, got 2.5"),
+        ({"servers": True}, "servers must be .*, got True"),
+        ({"servers": ["n1", "n2"]}, "servers must be .*, got "),
+        ({"seed": True}, "seed must be an integer, got True"),
+        ({"seed": 1.5}, "seed must be .*, got 1.5"),
+        ({"seed": "7"}, "seed must be .*, got '7'"),
+        ({"seed": None}, "seed must be .*, got None"),
+        ({"fsm": int}, "must return an instance of pyraft.FSM"),
+        ({"fsm": KvFsm()}, "must be a state machine class or factory function, got the instance"),
+        ({"fsm": Needs}, "must be callable without arguments.*raised TypeError"),
+        ({"fsm": lambda: 1 / 0}, "calling .* raised ZeroDivisionError"),
         ({"fsm": lambda same=KvFsm(): same}, "the same object twice"),  # noqa: B008
-        ({"fsm": None}, "fsm=None cannot be built"),
-        ({"fsm": FSM}, "cannot be built: TypeError.*abstract"),
-        ({"config": {"election_timeout": 1}}, "is not a pyraft.Config"),
-        ({"faults": ["crash"]}, "'crash' is not a Fault"),
-        ({"faults": "crash"}, "faults='crash' is not a list"),
-        ({"faults": 5}, "faults=5 is not a list"),
-        ({"faults": Crash()}, "is not a list"),
-        ({"faults": [Crash]}, "is not a Fault: use instances"),
-        ({"policy": "random"}, "policy='random' is not a Policy"),
-        ({"policy": RandomPolicy}, "is not a Policy: use an instance"),
-        ({"preempt_lines": 2.0}, "preempt_lines=2.0 is not a probability"),
-        ({"preempt_lines": -0.1}, "preempt_lines=-0.1"),
-        ({"preempt_lines": nan}, "preempt_lines=nan"),
-        ({"preempt_lines": True}, "preempt_lines=True"),
+        ({"fsm": None}, "fsm must be callable without arguments, but calling None"),
+        ({"fsm": FSM}, "calling .* raised TypeError.*abstract"),
+        ({"config": {"election_timeout": 1}}, "config must be a pyraft.Config"),
+        ({"faults": ["crash"]}, "must be an instance of a Fault class .*, got 'crash'"),
+        ({"faults": "crash"}, "faults must be a list .*, got 'crash'"),
+        ({"faults": 5}, "faults must be a list .*, got 5"),
+        ({"faults": Crash()}, "faults must be a list"),
+        ({"faults": [Crash]}, "must be an instance of a Fault class"),
+        ({"policy": "random"}, "policy must be an instance .*, got 'random'"),
+        ({"policy": RandomPolicy}, "must be an instance of a class in pyraft.testing.sim.policies"),
+        ({"preempt_lines": 2.0}, "preempt_lines must be a probability between 0 and 1, got 2.0"),
+        ({"preempt_lines": -0.1}, "preempt_lines must be .*, got -0.1"),
+        ({"preempt_lines": nan}, "preempt_lines must be .*, got nan"),
+        ({"preempt_lines": True}, "preempt_lines must be .*, got True"),
     ],
 )
 def test_no_cluster_is_made_of(arguments, text):
@@ -88,45 +88,48 @@ def test_no_cluster_is_made_of(arguments, text):
 
 
 CALLS = {
-    "run(-1)": (lambda c: c.run(-1), "seconds=-1 is not a number of seconds"),
-    "run(nan)": (lambda c: c.run(nan), "seconds=nan"),
-    "run(inf)": (lambda c: c.run(inf), "seconds=inf"),
-    "run('5')": (lambda c: c.run("5"), "seconds='5'"),
-    "run(True)": (lambda c: c.run(True), "seconds=True"),
-    "run_until(value)": (lambda c: c.run_until(True), "condition=True is not callable"),
-    "run_until(-1)": (lambda c: c.run_until(lambda: True, -1), "timeout=-1"),
-    "leader(nan)": (lambda c: c.leader(nan), "timeout=nan"),
-    "partition(unknown)": (lambda c: c.partition(["n9"]), "there is no server 'n9': there are n1, n2, n3"),
-    "partition(twice)": (lambda c: c.partition(["n1"], ["n1", "n2"]), "n1 is in two groups"),
-    "partition(number)": (lambda c: c.partition([1]), "there is no server 1"),
-    "block(unknown)": (lambda c: c.block("n1", "n4"), "there is no server 'n4'"),
-    "crash(unknown)": (lambda c: c.crash("N1"), "there is no server 'N1'"),
-    "crash(None)": (lambda c: c.crash(None), "there is no server None"),
-    "restart(unknown)": (lambda c: c.restart("n0"), "there is no server 'n0'"),
-    "stop(unknown)": (lambda c: c.stop(""), "there is no server ''"),
-    "stop(-1)": (lambda c: c.stop("n1", -1), "timeout=-1"),
-    "freeze(unknown)": (lambda c: c.freeze("n7"), "there is no server 'n7'"),
-    "thaw(unknown)": (lambda c: c.thaw(["n1"]), "there is no server"),
-    "wipe(unknown)": (lambda c: c.wipe("n7"), "there is no server 'n7'"),
-    "slow_disk(unknown)": (lambda c: c.slow_disk("n7", 1), "there is no server 'n7'"),
-    "slow_disk(-1)": (lambda c: c.slow_disk("n1", -1), "seconds=-1"),
-    "slow_disk(lasting=nan)": (lambda c: c.slow_disk("n1", 1, nan), "lasting=nan"),
-    "client(0)": (lambda c: c.client(0), "rate=0 is not above 0"),
-    "client(-1)": (lambda c: c.client(-1), "rate=-1"),
-    "client(nan)": (lambda c: c.client(nan), "rate=nan"),
-    "client(inf)": (lambda c: c.client(inf), "rate=inf"),
-    "client('fast')": (lambda c: c.client("fast"), "rate='fast'"),
-    "client(keys=0)": (lambda c: c.client(keys=0), "keys=0 is not a whole number above 0"),
-    "client(burst=True)": (lambda c: c.client(burst=True), "burst=True"),
-    "client(burst=1.5)": (lambda c: c.client(burst=1.5), "burst=1.5"),
-    "client(left_out=1)": (lambda c: c.client(left_out=1), "left_out=1 is not a set"),
-    "client(draw_command)": (lambda c: c.client(draw_command=b"1"), "draw_command=b'1' is not callable"),
-    "apply(str)": (lambda c: c.apply("1"), "command='1' is not bytes"),
-    "apply(-1)": (lambda c: c.apply(b"1", -1), "timeout=-1"),
-    "submit(unknown)": (lambda c: c.submit("n9", b"1", 1.0), "there is no server 'n9'"),
-    "stop_clients(-1)": (lambda c: c.stop_clients(-1), "timeout=-1"),
-    "revive(unknown)": (lambda c: c.revive("n9"), "there is no server 'n9'"),
-    "check(-1)": (lambda c: c.check(-1), "liveness=-1"),
+    "run(-1)": (lambda c: c.run(-1), "seconds must be between 0 and .* seconds, got -1"),
+    "run(nan)": (lambda c: c.run(nan), "seconds must be .*, got nan"),
+    "run(inf)": (lambda c: c.run(inf), "seconds must be .*, got inf"),
+    "run('5')": (lambda c: c.run("5"), "seconds must be .*, got '5'"),
+    "run(True)": (lambda c: c.run(True), "seconds must be .*, got True"),
+    "run_until(value)": (lambda c: c.run_until(True), "condition must be a function .*, got True"),
+    "run_until(-1)": (lambda c: c.run_until(lambda: True, -1), "timeout must be .*, got -1"),
+    "leader(nan)": (lambda c: c.leader(nan), "timeout must be .*, got nan"),
+    "partition(unknown)": (lambda c: c.partition(["n9"]), "unknown server 'n9'; the servers are n1, n2, n3"),
+    "partition(twice)": (lambda c: c.partition(["n1"], ["n1", "n2"]), "n1 is listed more than once"),
+    "partition(number)": (lambda c: c.partition([1]), "unknown server 1"),
+    "block(unknown)": (lambda c: c.block("n1", "n4"), "unknown server 'n4'"),
+    "crash(unknown)": (lambda c: c.crash("N1"), "unknown server 'N1'"),
+    "crash(None)": (lambda c: c.crash(None), "unknown server None"),
+    "restart(unknown)": (lambda c: c.restart("n0"), "unknown server 'n0'"),
+    "stop(unknown)": (lambda c: c.stop(""), "unknown server ''"),
+    "stop(-1)": (lambda c: c.stop("n1", -1), "timeout must be .*, got -1"),
+    "freeze(unknown)": (lambda c: c.freeze("n7"), "unknown server 'n7'"),
+    "thaw(unknown)": (lambda c: c.thaw(["n1"]), "unknown server"),
+    "wipe(unknown)": (lambda c: c.wipe("n7"), "unknown server 'n7'"),
+    "slow_disk(unknown)": (lambda c: c.slow_disk("n7", 1), "unknown server 'n7'"),
+    "slow_disk(-1)": (lambda c: c.slow_disk("n1", -1), "seconds must be .*, got -1"),
+    "slow_disk(lasting=nan)": (lambda c: c.slow_disk("n1", 1, nan), "lasting must be .*, got nan"),
+    "client(0)": (lambda c: c.client(0), "rate must be a positive number .*, got 0"),
+    "client(-1)": (lambda c: c.client(-1), "rate must be .*, got -1"),
+    "client(nan)": (lambda c: c.client(nan), "rate must be .*, got nan"),
+    "client(inf)": (lambda c: c.client(inf), "rate must be .*, got inf"),
+    "client('fast')": (lambda c: c.client("fast"), "rate must be .*, got 'fast'"),
+    "client(keys=0)": (lambda c: c.client(keys=0), "keys must be a positive integer .*, got 0"),
+    "client(burst=True)": (lambda c: c.client(burst=True), "burst must be .*, got True"),
+    "client(burst=1.5)": (lambda c: c.client(burst=1.5), "burst must be .*, got 1.5"),
+    "client(left_out=1)": (lambda c: c.client(left_out=1), "left_out must be a set .*, got 1"),
+    "client(draw_command)": (
+        lambda c: c.client(draw_command=b"1"),
+        "draw_command must be a function .*, got b'1'",
+    ),
+    "apply(str)": (lambda c: c.apply("1"), "command must be bytes .*, got '1'"),
+    "apply(-1)": (lambda c: c.apply(b"1", -1), "timeout must be .*, got -1"),
+    "submit(unknown)": (lambda c: c.submit("n9", b"1", 1.0), "unknown server 'n9'"),
+    "stop_clients(-1)": (lambda c: c.stop_clients(-1), "timeout must be .*, got -1"),
+    "revive(unknown)": (lambda c: c.revive("n9"), "unknown server 'n9'"),
+    "check(-1)": (lambda c: c.check(-1), "liveness must be .*, got -1"),
 }
 
 
@@ -145,7 +148,7 @@ def test_no_cluster_does(call, cluster):
 def test_a_server_of_another_cluster_is_none_of_this_one(cluster):
     with (
         SimCluster(servers=1, seed=1) as other,
-        pytest.raises(ConfigError, match="there is no server <SimServer"),
+        pytest.raises(ConfigError, match="unknown server <SimServer"),
     ):
         cluster.crash(other.servers["n1"])
 
@@ -180,13 +183,13 @@ def test_a_closed_cluster_says_so(use):
     cluster = SimCluster(servers=1, seed=1)
     cluster.close()
     cluster.close()
-    with pytest.raises(SimulationError, match="the cluster was closed: make another one"):
+    with pytest.raises(SimulationError, match="the cluster is closed; create a new SimCluster"):
         use(cluster)
 
 
 def test_clients_of_a_state_machine_of_ones_own_need_commands():
     with SimCluster(servers=1, seed=1, fsm=Counter) as cluster:
-        with pytest.raises(ConfigError, match="pass draw_command=, a function that makes a command"):
+        with pytest.raises(ConfigError, match="Pass draw_command=, a function that draws a command"):
             cluster.client()
 
         cluster.client(rate=20, draw_command=lambda rng: b"%d" % rng.randrange(1, 9))
@@ -233,31 +236,31 @@ def test_what_they_were_answered_can_be_judged_by_a_model_of_ones_own():
 def test_a_client_that_makes_no_bytes_stops_the_simulation():
     with SimCluster(servers=1, seed=1, fsm=Counter) as cluster:
         cluster.client(draw_command=lambda rng: "1")
-        with pytest.raises(Exception, match="command='1' is not bytes"):
+        with pytest.raises(Exception, match="command must be bytes .*, got '1'"):
             cluster.run(5)
 
 
 @pytest.mark.parametrize("kind", [Crash, Partition])
 @pytest.mark.parametrize("seconds", [0, -1, nan, inf, "5", True, None])
 def test_no_fault_comes_every(kind, seconds):
-    with pytest.raises(ConfigError, match=f"every={seconds!r} is not"):
+    with pytest.raises(ConfigError, match=f"every must be a positive number of seconds, got {seconds!r}"):
         kind(every=seconds)
-    with pytest.raises(ConfigError, match=f"lasting={seconds!r} is not"):
+    with pytest.raises(ConfigError, match=f"lasting must be a positive number of seconds, got {seconds!r}"):
         kind(lasting=seconds)
 
 
 @pytest.mark.parametrize(
     ("make", "text"),
     [
-        (lambda: StickyPolicy(1.0), "stay=1.0 is not a probability below 1"),
-        (lambda: StickyPolicy(nan), "stay=nan"),
-        (lambda: PriorityPolicy(0), "change_every=0"),
+        (lambda: StickyPolicy(1.0), "stay must be at least 0 and less than 1, got 1.0"),
+        (lambda: StickyPolicy(nan), "stay must be .*, got nan"),
+        (lambda: PriorityPolicy(0), "change_every must be .*, got 0"),
         (lambda: draw_faults(7), "rng=7 is not a random.Random"),
         (lambda: check_linearizable(5, KvModel()), "history=5 is not a list of Operation"),
         (lambda: check_linearizable([("put", 1)], KvModel()), r"history\[0\]=.* is not an Operation"),
         (lambda: check_linearizable([], KvFsm()), "has no initial"),
         (lambda: check_linearizable([], KvModel), "is a class: pass an instance"),
-        (lambda: check_linearizable([], KvModel(), 0), "budget=0 is not a whole number above 0"),
+        (lambda: check_linearizable([], KvModel(), 0), "budget must be a positive integer .*, got 0"),
         (lambda: check_linearizable([Operation("c", "k", 1, 1, 2.0, 1.0)], KvModel()), "returned before"),
     ],
 )
@@ -269,3 +272,7 @@ def test_others_refuse(make, text):
 def test_a_drawn_mix_can_be_used():
     with SimCluster(servers=3, seed=1, faults=draw_faults(random.Random(1))) as cluster:
         cluster.run(0.5)
+
+
+def test_judge_is_an_alias_of_checker(cluster):
+    assert cluster.judge is cluster.checker

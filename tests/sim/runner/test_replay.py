@@ -44,7 +44,7 @@ def test_replaying_twice_tells_the_same_story(capsys):
     assert lines[0].startswith("seed 5: 3 servers, 2 virtual s, 2 clients")
     assert re.search(r"^ +\d+\.\d{6} +\d+  n\d   is Leader t\d+$", first, re.M)
     assert re.search(r" n\d   commit index #\d+$", first, re.M)
-    assert lines[-1].startswith("holds, at ")
+    assert lines[-1].startswith("passed at ")
     assert "->" not in first
 
 
@@ -54,7 +54,7 @@ def test_messages_are_told_when_they_are_asked_for(capsys):
     told = capsys.readouterr().out
     assert re.search(r"n(\d)   -> n\d: vote\? t2 #1/t1$", told, re.M)
     assert re.search(r"n\d   <- n\d: vote t2 yes$", told, re.M)
-    assert re.search(r"n\d   disk: ballot t2 for n\d$", told, re.M)
+    assert re.search(r"n\d   disk: state t2 vote n\d$", told, re.M)
 
 
 def test_a_replay_stops_at_a_step_and_tells_where_threads_stand(capsys):
@@ -62,7 +62,7 @@ def test_a_replay_stops_at_a_step_and_tells_where_threads_stand(capsys):
     assert main(["replay", "--seed", "5", "--servers", "3", "--until-step", "900", *calm]) == 0
 
     told = capsys.readouterr().out
-    stop = re.search(r"stopped at step (\d+), as asked", told)
+    stop = re.search(r"stopped at step (\d+), as requested", told)
     assert 900 <= int(stop[1]) < 1000
     assert "--- pyraft-n1-main (" in told
     assert "in take" in told
@@ -72,7 +72,7 @@ def test_a_replay_of_a_failure_ends_with_it(capsys):
     assert main(["replay", "--seed", "0", *SHORT, *FORGETFUL]) == 1
 
     told = capsys.readouterr().out
-    assert "\nFAILS at " in told
+    assert "\nFAILED at " in told
     assert "Violation: linearizability: " in told
 
 
@@ -85,11 +85,12 @@ def test_shrinking_finds_the_few_operations_that_matter(tmp_path, capsys):
     )
 
     told = capsys.readouterr().out
-    assert "fewer operations" in told
-    assert f"the scenario is in {path}" in told
+    assert "reduced operations" in told
+    assert f"saved the scenario to {path}" in told
     small = load_scenario(path)
     result = run_scenario(small)
-    assert result.promise == "linearizability"
+    assert result.invariant == result.promise == "linearizability"
+    assert result.failure.invariant == result.failure.promise == "linearizability"
     assert size_of(small, result)["operations"] < 10
     assert main(["replay", str(path)]) == 1
 
@@ -99,8 +100,8 @@ def test_shrinking_keeps_the_one_strike_without_which_nothing_fails(forgotten_vo
 
     shrunk = shrink(CRASHES, seconds=60)
 
-    assert whole.promise == shrunk.result.promise == run_scenario(shrunk.scenario).promise
-    assert whole.promise in ("I7", "I8")
+    assert whole.invariant == shrunk.result.invariant == run_scenario(shrunk.scenario).invariant
+    assert whole.invariant in ("I7", "I8")
     # The end of every run restarts servers as well, so that not even the one crash may be needed.
     assert [spec.kind for spec in shrunk.scenario.faults] in ([], ["crash"])
     assert len(shrunk.result.strikes) <= 1
@@ -128,7 +129,7 @@ def test_time_that_is_up_leaves_what_was_found_so_far(forgotten_votes):
     shrunk = shrink(CRASHES, seconds=0.0, tell=told.append)
 
     assert (shrunk.scenario, shrunk.is_done, shrunk.tries) == (CRASHES, False, 1)
-    assert told[-1] == "time is up"
+    assert told[-1] == "time limit reached"
 
 
 def test_the_diagram_shows_who_sent_what_to_whom(forgotten_votes):
@@ -138,21 +139,21 @@ def test_the_diagram_shows_who_sent_what_to_whom(forgotten_votes):
     text = "\n".join(lines)
     assert re.search(r"\|<?-*vote\? t2 #1/t1-*>?\|", text)
     assert re.search(r"\|<?-*vote t2 yes-*>?\|", text)
-    assert re.search(r"\[ballot t2 for n\d\]", text)
+    assert re.search(r"\[state t2 vote n\d\]", text)
     assert re.search(r"\* is Leader t2", text)
     assert re.search(r"append t2 after #\d+/t\d", text)
     assert re.search(r"\(c\d k\d: put c\d\.\d+ -> None\)", text)
     assert "== fault crash 0 ==" in text
-    assert re.search(r"^FAILS at .*\nViolation: I[78]: ", text, re.M)
+    assert re.search(r"^FAILED at .*\nViolation: I[78]: ", text, re.M)
 
 
 def test_a_long_story_keeps_its_end_and_its_turns(forgotten_votes):
     lines = story(CRASHES, most_rows=30)
 
-    drawn = lines[: [line.startswith("FAILS") for line in lines].index(True)]
+    drawn = lines[: [line.startswith("FAILED") for line in lines].index(True)]
     assert len(drawn) <= 34
     assert max(len(line) for line in drawn) <= 120
-    assert sum("lines left out up to here" in line for line in drawn) == 1
+    assert sum("lines omitted; only key events" in line for line in drawn) == 1
     assert any("* is Leader t2" in line for line in drawn)
     assert "!! failure Violation" in drawn[-1]
 
@@ -160,20 +161,20 @@ def test_a_long_story_keeps_its_end_and_its_turns(forgotten_votes):
 def test_nothing_to_shrink_is_said(capsys):
     assert main(["shrink", "--seed", "5", "--servers", "3", *SHORT]) == 2
 
-    assert capsys.readouterr().err.endswith("seed 5 holds: there is nothing to shrink\n")
+    assert capsys.readouterr().err.endswith("seed 5 passes, so there is nothing to shrink\n")
 
 
 @pytest.mark.parametrize("command", ["replay", "shrink"])
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        ([], "Give --seed, or a file"),
+        ([], "specify either --seed or a scenario file"),
         (["--seed", "seven"], "invalid int value: 'seven'"),
-        (["--seed", "1", "file.json"], "Give --seed, or a file"),
-        (["nowhere.json"], "nowhere.json cannot be read"),
-        (["setup.cfg"], "setup.cfg: not a scenario"),
-        (["setup.cfg", "--servers", "3"], "the file says everything: leave out --servers 3"),
-        (["--seed", "1", "--faults", "earthquake"], "there is no fault 'earthquake'"),
+        (["--seed", "1", "file.json"], "specify either --seed or a scenario file"),
+        (["nowhere.json"], "failed to read nowhere.json"),
+        (["setup.cfg"], "setup.cfg: scenario is not valid JSON"),
+        (["setup.cfg", "--servers", "3"], "cannot be combined with scenario options; remove --servers 3"),
+        (["--seed", "1", "--faults", "earthquake"], "unknown fault 'earthquake'"),
     ],
 )
 def test_wrong_arguments_are_one_line_and_exit_code_2(command, arguments, text, capsys):

@@ -48,8 +48,8 @@ def test_seeds_that_hold_give_a_summary_and_exit_code_0():
 
     assert (code, errors) == (0, "")
     assert "4 seeds in" in printed
-    assert "4 hold, 0 fail" in printed
-    assert re.search(r"[\d.]+ seeds/s, [\d.]+ virtual s per real s, [\d,]+ steps/s and core", printed)
+    assert "4 passed, 0 failed" in printed
+    assert re.search(r"[\d.]+ seeds/s, [\d.]+ virtual s per real s, [\d,]+ steps/s per core", printed)
     assert "2 seeds run twice and compared: all equal" in printed
     assert re.search(r"leader elected +\d+ +4\n", printed)
 
@@ -60,7 +60,7 @@ def test_a_broken_promise_is_told_kept_and_gives_exit_code_1(tmp_path):
     code, printed, _ = run("run", "--seeds", "0:2", "--fsm", fsm, "--keep", tmp_path / "kept", *SHORT)
 
     assert code == 1
-    assert "seed 0 fails: linearizability: " in printed
+    assert "seed 0 failed: linearizability: " in printed
     assert "python -m pyraft.testing replay --seed 0 --servers 3 --seconds 1.0" in printed
     assert f"--fsm {fsm}" in printed
     kept = json.loads((tmp_path / "kept" / "seed-0.json").read_text())
@@ -82,7 +82,7 @@ def test_a_run_goes_on_where_it_stopped(tmp_path):
     assert done[1] == done[0]  # nothing was run again
     code, _, errors = run("run", "--seeds", "0:5", "--resume", state, *SHORT, "--servers", "5")
     assert code == 2
-    assert "is of a run with other options" in errors
+    assert "was written by a run with other options" in errors
 
 
 @pytest.mark.parametrize(("number", "jobs"), [(signal.SIGINT, 1), (signal.SIGTERM, 2)])
@@ -97,7 +97,7 @@ def test_an_endless_run_ends_with_its_summary_when_it_is_stopped(tmp_path, numbe
     printed, errors = process.communicate(timeout=60)
 
     assert errors == ""
-    assert "0 fail" in printed
+    assert "0 failed" in printed
     assert process.returncode == (1 if "never reached" in printed else 0)
     done = int(printed.split(" seeds in")[0].split()[-1])
     assert json.loads(state.read_text())["totals"]["seeds"] == done
@@ -116,7 +116,7 @@ def test_state_machines_of_users_get_their_own_commands():
     code, printed, errors = run("run", "--seeds", "0:1", "--fsm", f"{FSMS}:Adder", *SHORT)
 
     assert (code, errors) == (0, "")
-    assert "1 hold" in printed
+    assert "1 passed" in printed
 
 
 def test_a_seed_that_hangs_costs_only_itself_and_shows_where_it_stands():
@@ -129,7 +129,7 @@ def test_a_seed_that_hangs_costs_only_itself_and_shows_where_it_stands():
 
     assert code == 1
     assert "2 seeds in" in printed
-    assert "seed 1 fails: the process died" in printed
+    assert "seed 1 failed: the worker process died" in printed
     assert "in apply" in errors
 
 
@@ -152,9 +152,9 @@ def test_a_terminal_sees_a_bar_and_everybody_else_lines():
     bar = "[######..................] 5/20 seeds, 1 failed, 2.50 seeds/s"
 
     assert shown(Terminal(), 5, 20).startswith(f"\r{bar}")
-    assert shown(io.StringIO(), 5, 20).startswith(f"{bar}, 0.0 virtual s per real s, 0 steps/s and core\n")
+    assert shown(io.StringIO(), 5, 20).startswith(f"{bar}, 0.0 virtual s per real s, 0 steps/s per core\n")
     assert shown(io.StringIO(), 5, None).startswith("5 seeds, 1 failed, 2.50 seeds/s")
-    assert "\nseed 3 fails: I1: two leaders\n  | I1: two leaders\n  | the story\n" in shown(
+    assert "\nseed 3 failed: I1: two leaders\n  | I1: two leaders\n  | the story\n" in shown(
         io.StringIO(), 5, 20
     )
     assert "python -m pyraft.testing shrink --seed 3 --servers 3\n" in shown(io.StringIO(), 5, 20)
@@ -173,30 +173,30 @@ def test_the_summary_names_what_was_never_reached():
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (["--seeds", "seven"], "'seven' is not FIRST:END"),
-        (["--seeds", "9:3"], "'9:3' holds no seed"),
-        (["--seeds", "9:"], "--seeds without an end is for --forever"),
-        (["--jobs", "many"], "'many' is not a whole number"),
-        (["--jobs", "0"], "--jobs 0: at least one process"),
-        (["--servers", "0"], "servers=0 is not a whole number of 1 to 25"),
+        (["--seeds", "seven"], "expected FIRST:END with two integers, got 'seven'"),
+        (["--seeds", "9:3"], "FIRST must be less than END, got '9:3'"),
+        (["--seeds", "9:"], "--seeds must be FIRST:END unless --forever is given"),
+        (["--jobs", "many"], "expected a non-negative integer, got 'many'"),
+        (["--jobs", "0"], "--jobs must be at least 1, got 0"),
+        (["--servers", "0"], "servers must be an integer between 1 and 25, got 0"),
         (["--servers", "x"], "invalid int value: 'x'"),
-        (["--seconds", "-1"], "seconds=-1.0 is not a number of virtual seconds above 0"),
-        (["--seconds", "nan"], "seconds=nan is not a number of virtual seconds above 0"),
-        (["--rate", "-2"], "rate=-2.0 is not a number of operations a second"),
-        (["--clients", "-1"], "clients=-1 is not a number of clients"),
-        (["--faults", "crash,earthquake"], "there is no fault 'earthquake': there are bad network"),
-        (["--policy", "fair"], "there is no policy 'fair': there are random"),
-        (["--preempt-lines", "2"], "preempt_lines=2.0 is not a probability"),
-        (["--config", "speed=3"], "there is no setting 'speed'"),
-        (["--config", "pre_vote"], "'pre_vote' is not name=value"),
-        (["--config", "pre_vote=maybe"], "'maybe' in 'pre_vote=maybe' is neither a number nor"),
+        (["--seconds", "-1"], "seconds must be a positive number of virtual seconds, got -1.0"),
+        (["--seconds", "nan"], "seconds must be a positive number of virtual seconds, got nan"),
+        (["--rate", "-2"], "rate must be a positive number of operations per second, got -2.0"),
+        (["--clients", "-1"], "clients must be at least 0, got -1"),
+        (["--faults", "crash,earthquake"], "unknown fault 'earthquake'; the faults are bad network"),
+        (["--policy", "fair"], "unknown policy 'fair'; the policies are random"),
+        (["--preempt-lines", "2"], "preempt_lines must be a probability between 0 and 1, got 2.0"),
+        (["--config", "speed=3"], "unknown setting 'speed'"),
+        (["--config", "pre_vote"], "expected name=value, got 'pre_vote'"),
+        (["--config", "pre_vote=maybe"], "pre_vote must be a number, true or false, got 'maybe'"),
         (["--config", "heartbeat_timeout=9"], "election_timeout=1.0 is less than heartbeat_timeout=9"),
-        (["--fsm", "nowhere:Fsm"], "fsm='nowhere:Fsm' cannot be loaded"),
-        (["--fsm", "json:loads"], "cannot be built"),
-        (["--fsm", f"{FSMS}:Unbuildable"], "cannot be built"),
-        (["--budget", "soon"], "'soon' is not a number of seconds"),
-        (["--resume", "setup.cfg"], "setup.cfg is not a file of `run --resume`"),
-        (["--keep", "setup.cfg"], "setup.cfg cannot be made"),
+        (["--fsm", "nowhere:Fsm"], "failed to load fsm 'nowhere:Fsm'"),
+        (["--fsm", "json:loads"], "fsm must be callable without arguments"),
+        (["--fsm", f"{FSMS}:Unbuildable"], "fsm must be callable without arguments"),
+        (["--budget", "soon"], "expected a number of seconds, got 'soon'"),
+        (["--resume", "setup.cfg"], "setup.cfg is not a valid resume file"),
+        (["--keep", "setup.cfg"], "failed to create directory setup.cfg"),
         (["--unknown"], "unrecognized arguments: --unknown"),
     ],
 )

@@ -62,32 +62,41 @@ def test_what_a_seed_draws_is_valid_and_always_the_same(seed):
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"seed": "7"}, "seed='7' is not a whole number"),
-        ({"seed": True}, "seed=True is not a whole number"),
-        ({"servers": 0}, "servers=0 is not a whole number of 1 to 25"),
-        ({"seconds": -1}, "seconds=-1 is not a number of virtual seconds above 0"),
-        ({"seconds": "long"}, "seconds='long' is not"),
-        ({"policy": "fair"}, "there is no policy 'fair'"),
-        ({"policy_parameters": {"speed": 1}}, "does not take {'speed': 1}"),
-        ({"policy": "sticky", "policy_parameters": {"stay": 2}}, "stay=2 is not a probability"),
-        ({"preempt_lines": 7}, "preempt_lines=7 is not a probability"),
-        ({"config": {"speed": 1}}, "there is no setting 'speed'"),
+        ({"seed": "7"}, "seed must be an integer, got '7'"),
+        ({"seed": True}, "seed must be an integer, got True"),
+        ({"servers": 0}, "servers must be an integer between 1 and 25, got 0"),
+        ({"seconds": -1}, "seconds must be a positive number of virtual seconds, got -1"),
+        ({"seconds": "long"}, "seconds must be a positive number of virtual seconds, got 'long'"),
+        ({"policy": "fair"}, "unknown policy 'fair'"),
+        ({"policy_parameters": {"speed": 1}}, "invalid parameters for policy 'random': {'speed': 1}"),
+        (
+            {"policy": "sticky", "policy_parameters": {"stay": 2}},
+            "stay must be at least 0 and less than 1, got 2",
+        ),
+        ({"preempt_lines": 7}, "preempt_lines must be a probability between 0 and 1, got 7"),
+        ({"config": {"speed": 1}}, "unknown setting 'speed'"),
         ({"config": {"max_proposals": 0}}, "max_proposals must be positive, got 0"),
-        ({"config": []}, "config is not an object"),
-        ({"faults": [{"kind": "earthquake"}]}, "there is no fault 'earthquake'"),
-        ({"faults": [{"kind": "crash", "every": -3}]}, "every=-3 is not a number of seconds above 0"),
-        ({"faults": [{"kind": "crash", "lasting": float("nan")}]}, "lasting=nan is not"),
-        ({"faults": [{"kind": "crash", "only": ["x"]}]}, "only=('x',) is not a list of numbers"),
+        ({"config": []}, "config must be a JSON object"),
+        ({"faults": [{"kind": "earthquake"}]}, "unknown fault 'earthquake'"),
+        ({"faults": [{"kind": "crash", "every": -3}]}, "every must be a positive number of seconds, got -3"),
+        (
+            {"faults": [{"kind": "crash", "lasting": float("nan")}]},
+            "lasting must be a positive number of seconds, got nan",
+        ),
+        (
+            {"faults": [{"kind": "crash", "only": ["x"]}]},
+            "only must be a list of non-negative integers, got ('x',)",
+        ),
         ({"faults": [{}]}, "missing 1 required positional argument: 'kind'"),
-        ({"faults": ["crash"]}, "faults is not a list of objects"),
-        ({"clients": [{"rate": 0}]}, "rate=0 is not a number of operations a second"),
-        ({"clients": [{"burst": 0}]}, "burst=0 is not a whole number"),
-        ({"clients": 4}, "clients is not a list of objects"),
-        ({"calm": [[5, 2]]}, "calm: to=2 is not a whole number of at least 5"),
-        ({"calm": [5]}, "calm is not a list of pairs"),
-        ({"fsm": 3}, "fsm=3 is not text"),
+        ({"faults": ["crash"]}, "faults must be a list of JSON objects"),
+        ({"clients": [{"rate": 0}]}, "rate must be a positive number of operations per second, got 0"),
+        ({"clients": [{"burst": 0}]}, "burst must be an integer between 1 and 100000, got 0"),
+        ({"clients": 4}, "clients must be a list of JSON objects"),
+        ({"calm": [[5, 2]]}, "calm: to must be an integer of at least 5, got 2"),
+        ({"calm": [5]}, "calm must be a list of pairs"),
+        ({"fsm": 3}, "fsm must be a string such as 'module:Class', got 3"),
         ({"weather": "fine"}, "unknown field 'weather'"),
-        ({"version": 99}, "not a scenario of version 1"),
+        ({"version": 99}, "scenario must be a JSON object with version 1"),
     ],
 )
 def test_nonsense_in_a_file_is_refused(tmp_path, change, text):
@@ -106,7 +115,7 @@ def test_a_file_that_is_no_scenario_is_refused(tmp_path, text):
     path = tmp_path / "scenario.json"
     path.write_text(text)
 
-    with pytest.raises(ConfigError, match="not a scenario"):
+    with pytest.raises(ConfigError, match="scenario (is not valid JSON|must be a JSON object)"):
         load_scenario(path)
 
 

@@ -175,11 +175,11 @@ def test_the_judge_finds_a_state_machine_that_is_not_deterministic(start):
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        ({"servers": 0}, "servers=0"),
-        ({"seed": "seven"}, "seed='seven'"),
-        ({"fsm": int}, "not an instance of a subclass of pyraft.FSM"),
-        ({"fsm": lambda: 1 / 0}, "cannot be built"),
-        ({"faults": ["crash"]}, "'crash' is not a Fault"),
+        ({"servers": 0}, "servers must be .*, got 0"),
+        ({"seed": "seven"}, "seed must be .*, got 'seven'"),
+        ({"fsm": int}, "must return an instance of pyraft.FSM"),
+        ({"fsm": lambda: 1 / 0}, "calling .* raised ZeroDivisionError"),
+        ({"faults": ["crash"]}, "must be an instance of a Fault class .*, got 'crash'"),
     ],
 )
 def test_bad_arguments_are_refused_at_once(arguments, text):

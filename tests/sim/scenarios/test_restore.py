@@ -406,7 +406,7 @@ def test_old_entries_may_be_read_while_the_leader_drops_them_for_a_restore(start
     assert answers == [3]  # the old log was still there
     with pytest.raises(LogNotFoundError):
         log._store.get_logs(2, log.last.index + 1, 1 << 20)
-    with pytest.raises(Violation, match=r"I9: n\d asks its store for entry \d+, which it has not written"):
+    with pytest.raises(Violation, match=r"I9: n\d requested entry \d+ from its log store before writing it"):
         cluster.run(0)
 
 
