@@ -1,4 +1,4 @@
-"""How servers talk: the interface, and the transports that come with pyraft."""
+"""The transport interface and the built-in gRPC, TCP and in-memory transports."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ _HOMES = {
     "Tls": "tls",
 }
 
-if not TYPE_CHECKING:  # or a name that does not exist would be fine to a type checker
+if not TYPE_CHECKING:  # Hidden from type checkers, which would otherwise accept any attribute name.
 
     def __getattr__(name: str) -> object:
-        # Late, so that programs that never use gRPC (or msgpack) do not pay for importing it.
+        # Import lazily, so that applications that do not use gRPC or msgpack do not pay for the import.
         home = _HOMES.get(name)
         if home is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""What is under way between two servers of one process: calls, pipelines and snapshots."""
+"""The operations in flight between two in-memory transports: unary RPCs, pipelines and snapshots."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class _Endpoint(Protocol):
 
 
 class InmemCall:
-    """One request that somebody waits for."""
+    """A unary RPC whose caller is waiting for the response."""
 
     __slots__ = ("answered", "outcome")
 
@@ -85,7 +85,7 @@ class InmemCall:
 
 
 class Slot:
-    """A request of a pipeline, in line for its answer."""
+    """A placeholder for the response to a pipelined request."""
 
     __slots__ = ("answer",)
 
@@ -110,7 +110,7 @@ class InmemPipeline(AppendPipeline):
         self._lock = source._network.runtime.lock()
         self._slots: deque[Slot] = deque()
         self.failure = ""
-        self._ended = False  # nothing is called any more
+        self._ended = False  # Once True, no further callbacks are scheduled.
         self._calling = False
         self._request_due = 0.0
         self._reply_due = 0.0
@@ -122,7 +122,7 @@ class InmemPipeline(AppendPipeline):
             if not refused:
                 self._slots.append(slot)
         if refused:
-            raise TransportError(self._describe(self.failure or "it is closed"))
+            raise TransportError(self._describe(self.failure or "the pipeline is closed"))
 
         network, source, target = self._source._network, self._source, self._target
 
@@ -136,7 +136,7 @@ class InmemPipeline(AppendPipeline):
                 source.local_address,
                 answer,
                 partial(self._answered, slot, answer),
-                partial(self.fail, "an answer was lost"),
+                partial(self.fail, "a response was lost"),
                 self._reply_due,
             )
 
@@ -155,7 +155,7 @@ class InmemPipeline(AppendPipeline):
             self._slots.clear()
 
     def fail(self, reason: str) -> None:
-        """Break the stream; what was answered before is still delivered first."""
+        """Fail the stream. Responses that have already arrived are delivered before the error."""
         with self._lock:
             self.failure = self.failure or reason
         self._call_back()
@@ -165,10 +165,10 @@ class InmemPipeline(AppendPipeline):
         self._call_back()
 
     def _call_back(self) -> None:
-        """Call on_reply and on_error for all that is due: in order, one thread at a time."""
+        """Run all pending ``on_reply`` and ``on_error`` callbacks in order, on one thread at a time."""
         with self._lock:
             if self._calling:
-                return  # that thread looks again before it leaves
+                return  # The thread that is running callbacks checks again before it returns.
             self._calling = True
         while True:
             with self._lock:
@@ -190,7 +190,7 @@ class InmemPipeline(AppendPipeline):
             self._slots.popleft()
             return partial(self._on_reply, answer)
         if answer is not None:
-            self.failure = str(answer)  # the first error ends the stream
+            self.failure = str(answer)  # The first error terminates the stream.
         if not self.failure:
             return None
         error = TransportError(self._describe(self.failure))
@@ -213,7 +213,7 @@ class InmemPipeline(AppendPipeline):
 
 
 class InmemSnapshot:
-    """A snapshot on its way from ``source`` to ``target``."""
+    """A snapshot transfer from ``source`` to ``target``."""
 
     def __init__(
         self,
@@ -236,18 +236,18 @@ class InmemSnapshot:
             self._sender.make_room()
         return self._sender.run(
             lambda data: self._convey(SnapshotChunk(data), partial(self._receiver.put, data)),
-            # The end is a message too, and can be lost.
+            # The end-of-stream marker is also a message and can be lost.
             lambda: self._convey(SnapshotChunk(b""), self._receiver.close),
         )
 
     def fail(self, reason: str) -> None:
-        """Break the stream; both ends learn of it."""
+        """Fail the stream on both the sending and the receiving side."""
         self.failure = self.failure or reason
         self._sender.fail(reason)
         self._receiver.fail(reason)
 
     def end(self) -> None:
-        self._receiver.fail("the sender gave up")
+        self._receiver.fail("the sender canceled the transfer")
         self._source._exit(self)
         self._target._exit(self)
 
@@ -265,10 +265,10 @@ class InmemSnapshot:
             )
 
     def _receive(self) -> None:
-        """Let the handler read; on a thread of its own."""
+        """Pass the snapshot to the target's handler. Runs on a dedicated thread."""
         target = self._target
         try:
-            assert target._handler is not None  # _serving() looked
+            assert target._handler is not None  # Checked by _serving().
             answer = target._handler.receive_snapshot(self._request, self._receiver)
         except RaftError as error:
             answer = error
@@ -280,7 +280,7 @@ class InmemSnapshot:
             self._source.local_address,
             answer,
             partial(self._answered, answer),
-            partial(self.fail, "the answer was lost"),
+            partial(self.fail, "the response was lost"),
         )
 
     def _answered(self, answer: InstallSnapshotResponse | RaftError) -> None:

@@ -1,8 +1,8 @@
-"""One snapshot on its way: what both ends do on every transport.
+"""The sending and receiving sides of a snapshot transfer, shared by all transports.
 
-The sender reads a piece whenever the peer has room for one; the receiver's pieces wait in an
-inbox until its handler reads them.  A transport brings the pieces, in order, and the news that
-one was taken; neither end ever holds more than a few.
+The transfer uses credit-based flow control, so neither side buffers more than a few chunks. The sender sends
+one chunk per credit. The receiver queues chunks until its handler reads them. The transport delivers the
+chunks in order and grants the sender a credit whenever there is capacity for another chunk.
 """
 
 from __future__ import annotations
@@ -15,26 +15,27 @@ from ..messages import InstallSnapshotRequest, InstallSnapshotResponse
 from ..runtime.threads import Inbox, Runtime
 
 CHUNK_BYTES = 128 * 1024
-"""A link that needs longer than the sender's timeout for one piece is too slow: at 10 s, below 13 KB/s."""
+"""The chunk size. Each chunk must be sent within the sender's timeout: at 10 s, a link needs 13 KB/s."""
 CHUNKS_AHEAD = 4
-"""So many pieces may be on their way that the receiver has not taken yet."""
+"""The maximum number of chunks that have been sent but not yet consumed by the receiver."""
 PATIENCE_SECONDS = 30.0
-"""A sender from which nothing came for so long is gone."""
+"""How long the receiver waits for the next chunk before it considers the sender dead."""
 DEAD_SECONDS = 25.0
-"""A connection whose other machine acknowledges nothing for so long is dead, whether or not somebody says so.
+"""How long a connection may go without a TCP acknowledgment before it is considered dead.
 
-A firewall may have forgotten it, or a path swallow its packets, while heartbeats on another connection
-arrive.  Linux alone would go on for a quarter of an hour, and a sender for as long as a slow disk may take.
+A firewall may have dropped the connection's state, or a route may be discarding its packets, while heartbeats
+still arrive on another connection. Without this limit, Linux would retransmit for 15 minutes, and the sender
+would wait for its full timeout, which is long enough to allow for a slow disk.
 """
 
 _LOOK_SECONDS = 0.1
-"""How often a sender that waits asks whether it is over."""
+"""How often a waiting sender checks for cancellation."""
 _ANSWER_TIMEOUTS = 10
-"""A Go server loads the snapshot before it answers."""
+"""The response timeout as a multiple of the chunk timeout. A Go server restores the snapshot first."""
 
 
 class SnapshotSender:
-    """The end that sends."""
+    """The sending side of a snapshot transfer."""
 
     def __init__(
         self,
@@ -46,11 +47,11 @@ class SnapshotSender:
         is_over: Callable[[], bool],
         chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
-        """Send nothing yet.
+        """Prepare the transfer, which ``run`` starts.
 
         Args:
-            what: how errors name it.
-            source, timeout, is_over: see ``Transport.install_snapshot``.
+            what: A description of the transfer, used as the prefix of error messages.
+            source, timeout, is_over: See ``Transport.install_snapshot``.
         """
         self.what = what
         self._runtime = runtime
@@ -63,29 +64,31 @@ class SnapshotSender:
         self._outcome: InstallSnapshotResponse | RaftError | None = None
 
     def make_room(self) -> None:
-        """Say that the peer takes one more piece.  Any thread."""
+        """Allow one more chunk to be sent. Thread-safe."""
         self._inbox.put(_ROOM)
 
     def finish(self, outcome: InstallSnapshotResponse | RaftError) -> None:
-        """Say how it ended; an error is raised as it is, and the first outcome counts.  Any thread."""
+        """Set the response that ``run`` returns or the error that it raises. Thread-safe; the first call
+        wins.
+        """
         self._inbox.put(outcome)
 
     def fail(self, reason: str) -> None:
-        """End it with an error.  Any thread."""
+        """Fail the transfer with a ``TransportError``. Thread-safe."""
         self.finish(TransportError(f"{self.what}: {reason}"))
 
     def run(self, carry: Callable[[bytes], None], close: Callable[[], None]) -> InstallSnapshotResponse:
-        """Give ``carry`` one piece after the other, then call ``close``, and return the peer's answer.
+        """Pass each chunk to ``send_chunk``, then call ``close``, and return the peer's response.
 
         Raises:
-            TransportError: there is none.  If ``close`` was not called, what was carried is no snapshot.
-            RaftError: what ``finish`` was given.
+            TransportError: The transfer failed. If ``close`` was not called, the data sent is incomplete.
+            RaftError: The error that was passed to ``finish``.
         """
         left = self._request.size
         while left > 0:
             chunk = self._read(min(left, self._chunk_bytes))
             if not self._has_room():
-                break  # the peer answered without reading on
+                break  # The peer responded without reading the rest.
             carry(chunk)
             left -= len(chunk)
         else:
@@ -96,31 +99,33 @@ class SnapshotSender:
         try:
             chunk = self._source.read(max_bytes)
         except Exception as error:
-            raise TransportError(f"{self.what}: reading the snapshot failed: {error!r}") from error
+            raise TransportError(f"{self.what}: failed to read the snapshot: {error!r}") from error
         if not chunk:
-            raise TransportError(f"{self.what}: the snapshot ends before its {self._request.size} bytes")
-        return bytes(chunk)  # the source may use its buffer again
+            raise TransportError(
+                f"{self.what}: the snapshot is shorter than its declared size of {self._request.size} bytes"
+            )
+        return bytes(chunk)  # Copy, because the source may reuse its buffer.
 
     def _has_room(self) -> bool:
         if not self._wait(self._timeout):
-            raise TransportError(f"{self.what}: the peer took no bytes for {self._timeout:g} s")
+            raise TransportError(f"{self.what}: the peer accepted no data for {self._timeout:g} s")
         return self._outcome is None
 
     def _answer(self) -> InstallSnapshotResponse:
         timeout = self._timeout * _ANSWER_TIMEOUTS
         while self._outcome is None:
             if not self._wait(timeout):
-                raise TransportError(f"{self.what}: no answer within {timeout:g} s after the last byte")
+                raise TransportError(f"{self.what}: no response within {timeout:g} s after the last byte")
         if isinstance(self._outcome, RaftError):
             raise self._outcome
         return self._outcome
 
     def _wait(self, timeout: float) -> bool:
-        """Take one piece of news; False: there was none in time."""
+        """Wait for a credit or the outcome, and return False on timeout."""
         deadline = self._runtime.now() + timeout
         while True:
             if self._is_over():
-                raise TransportError(f"{self.what}: it is no longer wanted")
+                raise TransportError(f"{self.what}: the transfer was canceled")
             look = min(self._runtime.now() + _LOOK_SECONDS, deadline)
             news = self._inbox.take(look)
             if news is None:
@@ -133,7 +138,7 @@ class SnapshotSender:
 
 
 class SnapshotReceiver:
-    """The end that receives; a ``SnapshotSource`` for the handler."""
+    """The receiving side of a snapshot transfer, which the handler reads as a ``SnapshotSource``."""
 
     def __init__(
         self,
@@ -142,11 +147,11 @@ class SnapshotReceiver:
         taken: Callable[[], None],
         patience: float = PATIENCE_SECONDS,
     ) -> None:
-        """Expect ``size`` bytes.
+        """Prepare to receive ``size`` bytes.
 
         Args:
-            taken: called once for every piece that the handler has begun to read.
-            patience: seconds without news from the sender after which the stream is broken.
+            on_consumed: Called once for each chunk, when the handler starts to read it.
+            timeout: Seconds without data from the sender after which the stream fails.
         """
         self._runtime = runtime
         self._size = size
@@ -159,21 +164,21 @@ class SnapshotReceiver:
         self._failure = ""
 
     def put(self, data: bytes) -> None:
-        """Bring the next piece.  Any thread, in order; never blocks."""
+        """Queue the next chunk without blocking. Thread-safe, but the caller must preserve chunk order."""
         self._inbox.put(data)
 
     def close(self) -> None:
-        """Say that this was all.  Any thread."""
+        """Mark the end of the stream. Thread-safe."""
         self._inbox.put(_END)
 
     def fail(self, reason: str) -> None:
-        """Say that the stream is broken.  Any thread."""
+        """Mark the stream as failed. Thread-safe."""
         self._inbox.put(_Broken(reason))
 
     def read(self, max_bytes: int) -> bytes:
         """See ``SnapshotSource.read``."""
         if max_bytes < 1:
-            raise ValueError(f"max_bytes={max_bytes}: read at least one byte")
+            raise ValueError(f"max_bytes must be at least 1, got {max_bytes}")
         while not self._rest and not self._complete:
             self._take()
         data, self._rest = bytes(self._rest[:max_bytes]), self._rest[max_bytes:]
@@ -184,7 +189,7 @@ class SnapshotReceiver:
             raise TransportError(self._failure)
         news = self._inbox.take(self._runtime.now() + self._patience)
         if news is None:
-            raise self._break(f"nothing came for {self._patience:g} s")
+            raise self._break(f"no data received for {self._patience:g} s")
         if isinstance(news, _Broken):
             raise self._break(news.reason)
         if news is _END:
@@ -195,11 +200,11 @@ class SnapshotReceiver:
         self._taken()
         self._received += len(news)
         if self._received > self._size:
-            raise self._break("it goes on after its announced end")
+            raise self._break("received more data than the declared size")
         self._rest = memoryview(news)
 
     def _break(self, reason: str) -> TransportError:
-        self._failure = f"the snapshot's stream broke after {self._received} of {self._size} bytes: {reason}"
+        self._failure = f"snapshot stream failed after {self._received} of {self._size} bytes: {reason}"
         return TransportError(self._failure)
 
 

@@ -1,11 +1,11 @@
-"""A remote control over gRPC, byte for byte as github.com/Jille/raftadmin has it.
+"""A gRPC administration service that is wire-compatible with github.com/Jille/raftadmin.
 
-What takes its time is answered at once with a token.  ``Await`` with that token waits for the
-end, as often as one likes; ``Forget`` frees it.  Clients that never forget cost nothing for
-long: of what is over only the outcome is kept, and the oldest of those give way.
+A long-running operation immediately returns a token. The client calls ``Await`` with the token, any number of
+times, to wait for the result, and ``Forget`` to release it. Clients that never call ``Forget`` do not leak
+memory: only the outcome of a finished operation is kept, and the oldest finished operations are evicted.
 
-Calls run on the transport's workers, of which raft's own calls must always find one: so only a
-few are let in at a time.
+The RPCs run on the transport's workers. Their concurrency is limited so that Raft's own RPCs always find a
+free worker.
 """
 
 from __future__ import annotations
@@ -37,13 +37,15 @@ _MAX_OPERATIONS = 1000
 _MAX_ERROR_CHARACTERS = 4000
 _LONGEST_TIMEOUT = 1e9
 _SHUTDOWN_SECONDS = 2.0
-"""So long a client may take to hear that the server shuts down; the connection ends with it."""
+"""How long a shutdown waits for the client to collect the result, because shutting down closes the
+connection.
+"""
 _NEVER_UNIX_NANO = -6_795_364_578_871_345_152
-"""What Go makes of the time of a contact that never was."""
+"""The ``UnixNano()`` of Go's zero time, which means that there has been no contact."""
 
 
 class Administered(Protocol):
-    """What of ``pyraft.Raft`` is used here."""
+    """The part of ``pyraft.Raft`` that the admin service uses."""
 
     @property
     def state(self) -> Any: ...
@@ -79,7 +81,7 @@ class Administered(Protocol):
 
 
 class AdminService:
-    """Serves one server's remote control, once that server is attached."""
+    """The administration service of one server. RPCs fail with UNAVAILABLE until the server is attached."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -92,17 +94,17 @@ class AdminService:
         self._health = LeaderHealth(runtime)
 
     def attach(self, raft: Administered) -> None:
-        """From now on it is ``raft`` that is controlled."""
+        """Direct all further admin RPCs to ``raft``."""
         self._raft = raft
         self._health.attach(raft)
 
     def close(self) -> None:
-        """The server that was controlled has gone.  Callers who wait are woken by grpc, which stops."""
+        """Detach from the server. Waiting RPCs are woken when the gRPC server stops."""
         self._raft = None
         self._shutdown_heard.set()
 
     def services(self) -> dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]]:
-        """What is served: calls by name, of services by name."""
+        """Return the RPC handlers by service name and method name."""
         return {SERVICE: self._handlers(), HEALTH_SERVICE: self._health.handlers()}
 
     def _handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
@@ -130,7 +132,10 @@ class AdminService:
             has_room = self._calls < _MAX_CALLS
             self._calls += has_room
         if not has_room:
-            context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{_MAX_CALLS} calls are under way; try again")
+            context.abort(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                f"too many concurrent admin RPCs (limit: {_MAX_CALLS}); retry later",
+            )
         try:
             return answer(request, context)
         except RaftError as error:
@@ -142,7 +147,7 @@ class AdminService:
     def _server(self, context: grpc.ServicerContext) -> Administered:
         raft = self._raft
         if raft is None:
-            context.abort(grpc.StatusCode.UNAVAILABLE, "no server is running behind this address")
+            context.abort(grpc.StatusCode.UNAVAILABLE, "no server is running at this address")
         return raft
 
     def _look(self, look: Callable[[Any], Any], request: Any, context: grpc.ServicerContext) -> Any:
@@ -163,7 +168,7 @@ class AdminService:
     ) -> pb.Future:
         raft = self._server(context)
         self._make_room(context)
-        _log.info("asked to %s by=%s %s", name, context.peer(), _in_one_line(request))
+        _log.info("received admin request %s by=%s %s", name, context.peer(), _in_one_line(request))
         operation = _Operation(self._runtime)
         future = begin(raft, request, _timeout_of(context))
         token = self._keep(operation)
@@ -179,7 +184,8 @@ class AdminService:
                 del self._operations[over]
                 return
         context.abort(
-            grpc.StatusCode.RESOURCE_EXHAUSTED, f"{_MAX_OPERATIONS} operations are under way; forget some"
+            grpc.StatusCode.RESOURCE_EXHAUSTED,
+            f"too many pending operations (limit: {_MAX_OPERATIONS}); call Forget on some of them",
         )
 
     def _keep(self, operation: _Operation) -> str:
@@ -191,25 +197,27 @@ class AdminService:
     def _await(self, request: pb.Future, context: grpc.ServicerContext) -> pb.AwaitResponse:
         operation = self._operations.get(request.operation_token)
         if operation is None:
-            context.abort(grpc.StatusCode.UNKNOWN, f"token {request.operation_token[:80]!r} is unknown")
-        return operation.wait(context) or pb.AwaitResponse()  # the latter is read by nobody
+            context.abort(
+                grpc.StatusCode.UNKNOWN, f"unknown operation token {request.operation_token[:80]!r}"
+            )
+        return operation.wait(context) or pb.AwaitResponse()  # The fallback is for a disconnected client.
 
     def _forget(self, request: pb.Future, context: grpc.ServicerContext) -> pb.Empty:
         with self._lock:
             operation = self._operations.pop(request.operation_token, None)
-        # Not before the answer to this has been sent.
+        # Let the shutdown proceed only after the response to this RPC has been sent.
         is_end = operation is not None and operation is self._shutdown
         if is_end and not context.add_callback(self._shutdown_heard.set):
             self._shutdown_heard.set()
         return pb.Empty()
 
     def _shut_down(self, request: pb.Empty, context: grpc.ServicerContext) -> pb.Future:
-        """Answer first, and shut down once the client has heard how it ended, or soon after.
+        """Respond first, and shut down once the client has called ``Forget`` or after a short timeout.
 
-        The connection that it asks over ends with the server, so the end itself cannot be told.
+        The shutdown closes the client's connection, so its real completion cannot be reported.
         """
         raft = self._server(context)
-        _log.warning("asked to shut down by=%s", context.peer())
+        _log.warning("received admin request to shut down by=%s", context.peer())
         operation = _Operation(self._runtime)
         operation.outcome = pb.AwaitResponse()
         with self._lock:
@@ -217,7 +225,7 @@ class AdminService:
             self._shutdown = operation
         token = self._keep(operation)
         if first:
-            # No thread of pyraft's: shutting down waits for those.
+            # Do not use a runtime thread here: the shutdown waits for those, so it would wait for itself.
             threading.Thread(
                 target=self._shut_down_soon, args=(raft,), name="pyraft-admin-shutdown", daemon=True
             ).start()
@@ -229,7 +237,7 @@ class AdminService:
 
 
 class _Operation:
-    """Something that was begun, and those who wait for its end."""
+    """A long-running admin operation and the RPCs that are waiting for its outcome."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.outcome: pb.AwaitResponse | None = None
@@ -238,7 +246,7 @@ class _Operation:
         self._waiting: list[Signal] = []
 
     def finish(self, future: Future[Any]) -> None:
-        """It is over; ``future``, and with it the result, is not kept."""
+        """Record the outcome and wake the waiters. The future and its possibly large result are not retained."""
         error = future.exception()
         if error is not None:
             self.outcome = pb.AwaitResponse(error=_text_of(error))
@@ -250,11 +258,12 @@ class _Operation:
             signal.set()
 
     def wait(self, context: grpc.ServicerContext) -> pb.AwaitResponse | None:
-        """How it ended; None if the caller has gone before."""
+        """Block until the operation finishes and return its outcome, or None if the client disconnects first."""
         signal = self._runtime.signal()
         with self._lock:
             self._waiting.append(signal)
-        # Waiting first, looking second; finish() does it the other way round.
+        # No lost wake-up: this method registers the signal and then reads the outcome; finish() sets the
+        # outcome and then reads the signals.
         if self.outcome is None and context.add_callback(signal.set):
             signal.wait()
         with self._lock:
@@ -264,7 +273,9 @@ class _Operation:
 
 
 def _timeout_of(context: grpc.ServicerContext) -> float | None:
-    """Seconds that the caller is ready to wait; None = for ever, which grpc calls 300,000 million years."""
+    """Return the seconds until the RPC's deadline, or None if it has none, which gRPC reports as a huge
+    value.
+    """
     left = context.time_remaining()
     return None if left > _LONGEST_TIMEOUT else max(left, 0.0)
 
@@ -307,7 +318,7 @@ _BEGUN: dict[str, tuple[Any, Callable[[Administered, Any, float | None], Future[
         lambda raft, r, t: raft.leadership_transfer(r.id, r.address),
     ),
 }
-"""The calls that begin something: how their request reads, and what begins."""
+"""The long-running RPCs: the request type of each, and the function that starts the operation."""
 
 
 def _configuration(raft: Administered) -> pb.ConfigurationResponse:
@@ -328,4 +339,4 @@ _LOOKED_UP: dict[str, Callable[[Administered], Any]] = {
     "State": lambda raft: pb.StateResponse(state=raft.state.name),
     "Stats": lambda raft: pb.StatsResponse(stats=raft.stats()),
 }
-"""The calls that only look."""
+"""The read-only RPCs."""

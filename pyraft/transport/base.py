@@ -1,4 +1,4 @@
-"""What a transport must do: carry Raft's RPCs between servers.  Users may bring their own."""
+"""The interface for carrying Raft RPCs between servers. Subclass ``Transport`` to add a transport."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from ..messages import (
 
 
 class IncomingRpc:
-    """A request from another server, on its way to this server's main thread.
+    """A request from a peer that is waiting to be handled by this server's main thread.
 
     Attributes:
-        request: what was asked.
-        size_bytes: what it weighs while it waits, as the transport received it.
+        request: The decoded request.
+        size_bytes: The size of the request as received, used to account for the memory of queued requests.
     """
 
     __slots__ = ("_is_abandoned", "_respond", "request", "size_bytes")
@@ -38,89 +38,104 @@ class IncomingRpc:
         size_bytes: int = 0,
         is_abandoned: Callable[[], bool] | None = None,
     ) -> None:
-        """Wrap ``request``; ``respond`` must be callable from any thread, once, without blocking."""
+        """Wrap ``request`` for delivery to an ``RpcHandler``.
+
+        Args:
+            request: The decoded request.
+            respond: Sends the response. Called once, from any thread, and must not block.
+            size_bytes: The size of the request as received.
+            is_abandoned: Returns whether the peer has stopped waiting for the response.
+        """
         self.request = request
         self.size_bytes = size_bytes
         self._respond = respond
         self._is_abandoned = is_abandoned
 
     def respond(self, answer: Response | RaftError) -> None:
-        """Send the answer, or an error whose text the caller gets.  Any thread; never blocks."""
+        """Send a response, or an error whose message is passed to the peer.
+
+        This method can be called from any thread and never blocks.
+        """
         self._respond(answer)
 
     @property
     def abandoned(self) -> bool:
-        """True once the caller has given up, so that answering is a waste."""
+        """Whether the peer has stopped waiting, so that the request no longer needs a response."""
         return self._is_abandoned is not None and self._is_abandoned()
 
 
 class SnapshotSource(Protocol):
-    """The bytes of a snapshot that another server is sending.  One thread reads it."""
+    """The data of a snapshot that a peer is sending. Only one thread reads from it."""
 
     def read(self, max_bytes: int) -> bytes:
-        """The next bytes, at least one; b"" once all that were announced have been read, and no more came.
+        """Block until data is available and return between 1 and ``max_bytes`` bytes.
 
-        Blocks until there are some.
+        Return ``b""`` once the announced size has been read and no extra data has arrived.
 
         Raises:
-            TransportError: the stream broke, brought nothing for too long, ended early, or
-                carries more than was announced.  What was read of it is worthless.
+            TransportError: The stream failed, timed out, ended early or exceeded the announced size. The
+                caller must discard everything it has read.
         """
 
 
 class RpcHandler(Protocol):
-    """The server behind a transport."""
+    """The server-side recipient of the requests that a transport receives."""
 
     def receive(self, rpc: IncomingRpc) -> None:
-        """Take ``rpc``; it is answered later from any thread.  Never blocks.
+        """Accept ``rpc`` without blocking. The handler responds later, from any thread.
 
-        Called on the transport's threads.
+        The transport calls this method on its own threads.
         """
 
     def receive_snapshot(
         self, request: InstallSnapshotRequest, source: SnapshotSource
     ) -> InstallSnapshotResponse | RaftError:
-        """Read the snapshot from ``source``, store it, and return the answer to the sender.
+        """Read the snapshot from ``source``, store it, and return the response for the sender.
 
-        Called on a thread of the transport, which may block here until the snapshot is stored.
-        Nothing needs to be read if the answer is known without.  A RaftError, returned or
-        raised, reaches the sender as text.
+        The transport calls this method on one of its own threads, and the call may block until the snapshot
+        is stored. The handler may respond without reading ``source``. If it returns or raises a
+        ``RaftError``, the sender receives the error message.
         """
 
 
 class AppendPipeline(ABC):
-    """A stream of AppendEntries to one peer, answered in order."""
+    """A stream of AppendEntries requests to one peer, whose responses arrive in request order."""
 
     @abstractmethod
     def send(self, request: AppendEntriesRequest) -> None:
-        """Send one more request without waiting for the answers to earlier ones.
+        """Send a request without waiting for the responses to earlier requests.
 
-        Called by one thread at a time, though not always the same: the server's main thread sends
-        small requests itself.  So never wait for the network here; queue what it does not take.
+        Only one thread calls this method at a time, but not always the same one: the server's main thread
+        sends small requests itself. An implementation must therefore never block on the network, and must
+        queue data that it cannot write immediately.
 
         Raises:
-            TransportError: the pipeline is broken or closed; nothing of it can be trusted.
+            TransportError: The pipeline has failed or is closed. The caller cannot assume that any request in
+                flight was delivered.
         """
 
     @abstractmethod
     def close(self) -> None:
-        """End the stream and free what it holds.  Idempotent; wakes whoever is blocked in it."""
+        """Close the stream, release its resources and wake any thread blocked on it. Idempotent."""
 
 
 @contextmanager
 def transport_errors(transport: Transport) -> Iterator[None]:
-    """Turn an error of the network that ``transport`` lets out into TransportError: it must not end the server."""
+    """Convert an ``OSError`` raised by ``transport`` to ``TransportError``.
+
+    This keeps a network failure from being treated as a fatal error that shuts down the server.
+    """
     try:
         yield
-    except RaftError:  # some are TimeoutErrors, too, which are OSErrors
+    except RaftError:  # Some RaftErrors are also TimeoutErrors, and therefore OSErrors.
         raise
     except OSError as error:
         raise of_network(transport, error) from error
 
 
 def of_network(transport: Transport, error: OSError) -> TransportError:
-    """What ``transport_errors`` makes of ``error``, for who cannot afford a context for each message."""
-    return TransportError(f"{type(transport).__name__} could not do it: {error!r}")
+    """Convert ``error`` as ``transport_errors`` does, for hot paths where a context manager is too slow."""
+    return TransportError(f"network error in {type(transport).__name__}: {error!r}")
 
 
 class PossibleProtocolMismatchError(Exception):
@@ -128,26 +143,28 @@ class PossibleProtocolMismatchError(Exception):
 
 
 class WrongServerError(TransportError):
-    """Another server answers at the address of a peer."""
+    """A server with an unexpected ID responded at a peer's address."""
 
 
 def check_sender(peer: Server, response: AnyResponse) -> None:
-    """Raise WrongServerError if another server answers at the address of ``peer``.
+    """Raise ``WrongServerError`` if ``response`` came from a server other than ``peer``.
 
-    Two names for one server would make a majority out of fewer disks.  Some answers of Go servers name nobody.
+    If one server were counted under two IDs, a quorum could consist of too few disks. Responses without an ID
+    are accepted, because Go servers omit it from some responses.
     """
     sender = response.header.id
     if peer.id and sender not in ("", peer.id):
         raise WrongServerError(
-            f"{sender} answers at {peer.address}, where {peer.id} should be. Correct the address of {peer.id} "
-            f"(add_voter with its id) or of {sender}"
+            f"expected {peer.id} at {peer.address}, but {sender} responded. Correct the address of "
+            f"{peer.id} (call add_voter with its ID) or of {sender}"
         )
 
 
 def check_answer(transport: Transport, peer: Server, response: AnyResponse) -> None:
-    """As ``check_sender``, and begin with new connections if it was another server.
+    """Call ``check_sender``, and drop the connections to ``peer`` if the wrong server responded.
 
-    One that works is kept for ever, and the name may lead to the right server by now.
+    A working connection is otherwise kept indefinitely, even after the host name resolves to the right
+    server.
     """
     try:
         check_sender(peer, response)
@@ -158,10 +175,12 @@ def check_answer(transport: Transport, peer: Server, response: AnyResponse) -> N
 
 
 def ask_peer(transport: Transport, peer: Server, request: Request, timeout: float) -> Response:
-    """Return the answer of ``peer`` itself.  Blocks for up to ``timeout`` seconds.
+    """Send ``request`` to ``peer``, verify who responded, and return the response.
+
+    The call blocks for up to ``timeout`` seconds.
 
     Raises:
-        RaftError: as ``Transport.call`` does; a TransportError also if somebody else answers.
+        RaftError: ``Transport.call`` failed, or a different server responded (``WrongServerError``).
     """
     with transport_errors(transport):
         response = transport.call(peer, request, timeout)
@@ -172,13 +191,16 @@ def ask_peer(transport: Transport, peer: Server, request: Request, timeout: floa
 def check_newcomers(
     check_address: Callable[[str], None], configuration: Configuration, known: Configuration = Configuration()
 ) -> None:
-    """Refuse an id or an address with a slip in it, before it is the cluster's.
+    """Validate new server IDs and addresses before they become part of the cluster configuration.
 
-    ``check_address`` is the transport's.  What ``known`` has already passes: such a cluster works,
-    and must be able to go on.
+    Args:
+        check_address: The transport's ``check_address`` method.
+        configuration: The proposed configuration.
+        known: The current configuration. Its IDs and addresses are not checked, so that a working cluster can
+            always change its membership.
 
     Raises:
-        ConfigError: an id has what nobody sees, or nobody could ever be reached at an address.
+        ConfigError: An ID contains invisible characters, or an address could never be reached.
     """
     for server in configuration.servers:
         old = known.find(server.id)
@@ -194,17 +216,18 @@ def check_newcomers(
 
 
 class Transport(ABC):
-    """Serves the RPCs of other servers and calls theirs.
+    """The base class for transports, which serve RPCs from peers and send RPCs to them.
 
-    Methods may be called from any thread.  Constructing a transport may bind its address, but
-    starts no thread; ``serve`` does.
+    Methods may be called from any thread. The constructor may bind the address, but must not start threads;
+    ``serve`` starts them.
 
     Attributes:
-        in_use_by: id of the server that has it, or None.  Each server needs one of its own.
-        carries_questions: whether ``call`` knows ``AskRequest``, with which programs talk to each other.
-            Such a request arrives once or not at all, and ``call`` raises NotDeliveredError only if it did not.
-        listens_there: whether it listens at ``local_address`` itself.  If it only says so, a copy of this server on
-            another machine may say the same.
+        in_use_by: The ID of the server that uses this transport, or None. Servers cannot share a transport.
+        carries_questions: Whether ``call`` supports ``AskRequest``, the application-level RPC behind
+            ``Raft.ask``. Such a request must be delivered at most once, and ``call`` may raise
+            ``NotDeliveredError`` only if it was certainly not delivered.
+        listens_there: Whether the transport is bound to ``local_address`` itself. If it only advertises the
+            address, a copy of this server on another machine could advertise the same one.
     """
 
     in_use_by: str | None = None
@@ -214,30 +237,33 @@ class Transport(ABC):
     @property
     @abstractmethod
     def local_address(self) -> str:
-        """The address under which other servers reach this one (the advertised one)."""
+        """The advertised address, at which peers reach this server."""
 
     def check_address(self, address: str) -> None:  # noqa: B027  (optional to override)
-        """Raise ConfigError if ``address`` cannot be that of a server.  Asked before one becomes a member."""
+        """Raise ``ConfigError`` if ``address`` is not a valid server address for this transport.
+
+        Raft calls this method before it adds a member. The default accepts every address.
+        """
 
     def attach(self, raft: Any) -> None:  # noqa: B027  (optional to override)
-        """Learn whose transport this is: ``raft`` is the ``pyraft.Raft``, about to ``serve``.
+        """Receive the ``pyraft.Raft`` instance that owns this transport, just before ``serve`` is called.
 
-        For a transport that lets operators control the server from afar.
+        Override this method in a transport that offers remote administration.
         """
 
     @abstractmethod
     def serve(self, handler: RpcHandler) -> None:
-        """Begin handing incoming requests to ``handler``.  Called once."""
+        """Start passing incoming requests to ``handler``. Called once."""
 
     @abstractmethod
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
-        """Send ``request`` to ``peer`` and wait for the answer, at most ``timeout`` seconds.
+        """Send ``request`` to ``peer`` and wait up to ``timeout`` seconds for the response.
 
-        Heartbeats and votes never queue behind bulk data.
+        Heartbeats and vote requests must never queue behind bulk data.
 
         Raises:
-            TransportError: no answer in time, no connection, or the peer answered an error.
-            UnsupportedProtocolError: the peer does not know this call.
+            TransportError: The call timed out, the connection failed, or the peer returned an error.
+            UnsupportedProtocolError: The peer does not support this RPC.
         """
 
     @abstractmethod
@@ -247,15 +273,18 @@ class Transport(ABC):
         on_reply: Callable[[AppendEntriesResponse], None],
         on_error: Callable[[RaftError], None],
     ) -> AppendPipeline:
-        """Open a stream of AppendEntries to ``peer``.
+        """Open a stream of AppendEntries requests to ``peer``.
 
-        ``on_reply`` gets the answers in the order of the requests; ``on_error`` is called at
-        most once, when the stream breaks, and nothing is called after it.  Both run on a
-        thread of the transport and must not block.  After ``close`` a late call is possible:
-        the receiver tells streams apart.
+        Both callbacks run on a transport thread and must not block. A callback may still run after the
+        pipeline is closed, so the caller must be able to recognize callbacks from an old pipeline.
+
+        Args:
+            peer: The server to send to.
+            on_reply: Called with each response, in request order.
+            on_error: Called at most once, when the stream fails. No callback runs after it.
 
         Raises:
-            TransportError: the stream cannot even be begun.
+            TransportError: The stream could not be opened.
         """
 
     def install_snapshot(
@@ -266,32 +295,40 @@ class Transport(ABC):
         timeout: float,
         is_over: Callable[[], bool],
     ) -> InstallSnapshotResponse:
-        """Send a snapshot, ``request.size`` bytes of ``source``, and wait for the answer.
+        """Send a snapshot to ``peer`` and wait for the response.
 
-        Blocks the calling thread, which reads ``source`` piece by piece.  Heartbeats, votes and
-        other calls to the peer do not queue behind it.  If it ends in an error before the last
-        byte, the peer's handler cannot take what it got for a complete snapshot.
+        The calling thread blocks and reads ``source`` in chunks. Heartbeats, vote requests and other RPCs to
+        the peer must not queue behind the snapshot. If the transfer fails before the last byte, the peer's
+        handler must not be able to mistake the partial data for a complete snapshot.
 
         Args:
-            timeout: seconds without progress (the peer takes no more bytes) after which it
-                fails, however long the whole takes.  The answer may come up to ten times as
-                long after the last byte: the peer may load the snapshot before it answers.
-            is_over: asked several times a second; once it says True the stream is cancelled.
+            peer: The server to send to.
+            request: The snapshot's metadata.
+            source: The snapshot's data, of which ``request.size`` bytes are sent.
+            timeout: Seconds for which the peer may accept no data before the transfer fails. The total
+                duration is not limited. After the last byte, the peer has ten times as long to respond,
+                because it may restore the snapshot first.
+            is_over: Polled several times per second. The transfer is canceled when it returns True.
 
         Raises:
-            TransportError: no progress, no answer in time, no connection, the peer answered an
-                error, ``is_over``, or ``source`` failed or ended early (see ``__cause__``).
-            UnsupportedProtocolError: this transport, or the peer, cannot do it.
+            TransportError: The transfer stalled, timed out or was canceled, the connection failed, the peer
+                returned an error, or ``source`` failed (see ``__cause__``) or ended early.
+            UnsupportedProtocolError: This transport or the peer does not support snapshots.
         """
         raise UnsupportedProtocolError(f"{type(self).__name__} cannot send snapshots")
 
     def problems(self) -> Sequence[str]:
-        """What an operator should see to, in plain words: a certificate that ends soon.  Any thread; never blocks."""
+        """Return descriptions of problems that need an operator's attention, such as an expiring certificate.
+
+        This method can be called from any thread and must not block.
+        """
         return ()
 
     def forget(self, peer: Server) -> None:  # noqa: B027  (optional to override)
-        """Free connections and threads kept for ``peer``.  It may be called again later."""
+        """Release the connections and threads kept for ``peer``. A later RPC to the peer reconnects."""
 
     @abstractmethod
     def close(self) -> None:
-        """Stop serving, fail every call in flight with TransportError, free everything.  Idempotent."""
+        """Stop serving, fail all RPCs in flight with ``TransportError`` and release all resources.
+        Idempotent.
+        """

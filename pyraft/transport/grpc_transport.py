@@ -1,17 +1,17 @@
-"""Raft over gRPC, byte for byte as github.com/Jille/raft-grpc-transport does it.
+"""A gRPC transport that is wire-compatible with github.com/Jille/raft-grpc-transport.
 
-Per peer there are two connections: one for votes, heartbeats and other small calls, one for
-entries and snapshots, so that nothing urgent queues behind bulk data.
+Each peer has two connections, so that urgent RPCs never queue behind bulk data: one for votes, heartbeats and
+other small RPCs, and one for log entries and snapshots.
 
-Latency under CPython is the number of threads that a message wakes one after the other.
-grpc hands every received message to its deserializer on the thread that polls the
-connection.  So that is where requests go to the handler and replies to ``on_reply``; the
-threads that grpc wakes afterwards have only an answer to send, or the next read to begin.
+In CPython, latency is dominated by the number of threads that a message wakes in sequence. gRPC calls a
+message's deserializer on the thread that polls the connection, so this transport uses the deserializer to
+pass requests to the handler and responses to ``on_reply``. The threads that gRPC wakes afterward only send a
+response or start the next read.
 
-    send() → grpc's sender │ network │ poller → handler … respond() → worker │ network │ poller → on_reply
+    send() → gRPC sender │ network │ poller → handler … respond() → worker │ network │ poller → on_reply
 
-Nothing here may outlive its use: deadlines on calls, a callback that wakes a worker when its
-caller is gone, daemon threads only (workers.py).
+To avoid leaking threads, unary RPCs have deadlines, a callback wakes each worker when its caller disconnects,
+and all workers are daemon threads.
 """
 
 from __future__ import annotations
@@ -68,27 +68,29 @@ from .tls import Certificates, Tls
 _log = logging.getLogger(__name__)
 
 _MAX_INBOUND_STREAMS = 64
-"""Each holds two workers; the rest is left for votes and heartbeats."""
+"""Each stream occupies two workers. The remaining workers handle votes and heartbeats."""
 _MAX_INBOUND_SNAPSHOTS = 4
-"""Each holds two workers as well, and a few of its pieces in memory."""
+"""Each snapshot occupies two workers and buffers a few chunks."""
 _MAX_WORKERS = 256
 _THREADS_OF_STREAM = 3
-"""One of ours, grpc's that sends, and the channel's, which the first stream starts."""
+"""The pipeline's reader, gRPC's sender, and the channel's polling thread, which the first stream starts."""
 _SILENT_CALLS = 3
 _SILENT_SECONDS = 1.5
-"""A peer that lets that many calls in that much time run into their deadline is connected anew."""
+"""The transport reconnects after ``_RECONNECT_AFTER_TIMEOUTS`` consecutive timeouts spanning at least this
+long.
+"""
 _NEVER_CONNECTED = (
     "failed to connect to all addresses",
     "connections to all backends failing",
     "DNS resolution",
 )
-"""So grpc's own words begin where it had no connection to send a call over; after others it may have arrived."""
+"""Prefixes of the gRPC errors that mean a request was never sent. After any other error, it may have arrived."""
 _TOO_MANY_CALLS = "Concurrent RPC limit exceeded"
 _PING_SECONDS = 10.0
 
 
 class GrpcTransport(NetworkTransport["Peer"]):
-    """Serves and calls other servers over gRPC."""
+    """A transport that sends and serves Raft RPCs over gRPC."""
 
     def __init__(
         self,
@@ -100,25 +102,25 @@ class GrpcTransport(NetworkTransport["Peer"]):
         max_message_bytes: int = 64 * 1024 * 1024 + 64 * 1024,
         keepalive: float | None = None,
     ) -> None:
-        """Take the address ``bind``; requests are accepted from ``serve`` on.
+        """Bind the listen address. Requests are accepted once ``serve`` is called.
 
         Args:
-            bind: ``host:port``; port 0 = any free one.
-            advertise: under which address others reach this server, if not ``bind``.
-            tls: None = plain text.
-            admin: also serve the calls of the ``raftadmin`` command, with which whoever reaches this
-                address, and has a certificate if there is ``tls``, controls the server and its
-                cluster: membership, leadership, shutdown, and commands for the FSM.
-            max_message_bytes: larger messages are refused on both sides.  By default 64 entries of
-                1 MiB fit in: a Go leader counts the entries of a message, and not their bytes.
-            keepalive: seconds between pings on idle connections, None = none of them.  Go servers
-                close connections that ping more often than every five minutes.  Peers that
-                vanish are noticed without: calls that run into their deadlines lead to a new
-                connection.
+            bind: The ``host:port`` to listen on. Port 0 selects a free port.
+            advertise: The address at which peers reach this server. Defaults to ``bind``.
+            tls: The mutual TLS settings, or None for plaintext.
+            admin: Whether to also serve the API of the ``raftadmin`` command. Any client that can reach this
+                address (with a valid certificate, if ``tls`` is set) can then change the membership, transfer
+                leadership, shut down the server and apply commands to the FSM.
+            max_message_bytes: The maximum size of a sent or received message. The default fits 64 entries of
+                1 MiB, because a Go leader limits a message by entry count and not by size.
+            keepalive: Seconds between pings on idle connections, or None to disable them. Go servers close
+                connections that ping more often than every five minutes. Pings are not needed to detect a
+                dead peer, because repeated RPC timeouts cause a reconnect.
 
         Raises:
-            TransportError: the address cannot be bound.
-            ConfigError: ``bind`` or ``advertise`` is no address that others could use.
+            TransportError: The address cannot be bound.
+            ConfigError: ``bind`` or ``advertise`` is not an address that peers can use, or ``tls`` is
+                invalid.
         """
         host, port = split_address(bind, "bind")
         advertised = check_advertised(bind, advertise)
@@ -154,12 +156,12 @@ class GrpcTransport(NetworkTransport["Peer"]):
             reason = why_not_bound(host, port)
             if reason is None and self._certificates is not None:
                 raise ConfigError(
-                    f"cannot listen on {bind} with this tls: certificate and private_key do not belong "
-                    f"together, or one of them cannot be read"
+                    f"cannot listen on {bind} with these tls settings: certificate and private_key do not "
+                    "match, or one of them cannot be parsed"
                 ) from error
             raise TransportError(
-                f"cannot listen on {bind}: {reason or error}. If another program has the port, "
-                f"`ss -ltnp 'sport = :{port}'` names it: stop it, or choose another address"
+                f"cannot listen on {bind}: {reason or error}. If another process is using the port, find it "
+                f"with `ss -ltnp 'sport = :{port}'` and stop it, or choose another address"
             ) from error
 
     def attach(self, raft: Any) -> None:
@@ -173,7 +175,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
             raise TransportError(self._why_closed(f"cannot serve at {self._address}: {error}")) from error
         super().serve(handler)
         self._server.start()
-        if self._closed:  # meanwhile; then close() came before there was anything to stop
+        if self._closed:  # A concurrent close() may have run before there was a server to stop.
             self._server.stop(None)
             raise TransportError(self._why_closed())
 
@@ -189,25 +191,25 @@ class GrpcTransport(NetworkTransport["Peer"]):
         except grpc.RpcError as error:
             code = error.code()
             if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-                if not is_question:  # of which the program there takes as long as it likes
+                if not is_question:  # An application handler may legitimately be slow.
                     self._missed(connections)
-                raise TransportError(f"{what}: no answer within {timeout:g} s") from error
+                raise TransportError(f"{what}: no response within {timeout:g} s") from error
             if code is not grpc.StatusCode.UNAVAILABLE:
                 connections.misses = 0
             if code is grpc.StatusCode.UNIMPLEMENTED and method.is_ours:
                 left = until - self._runtime.now()
                 if not self._is_server(connections, request, left):
                     raise TransportError(
-                        f"{what}: no server answers there: another program may have the port"
+                        f"{what}: no Raft server at this address; another process may be using the port"
                     ) from error
             raise self._explain(what, error) from error
-        except ValueError as error:  # grpc's word for a channel that has been closed
+        except ValueError as error:  # gRPC raises ValueError on a closed channel.
             raise TransportError(f"{what}: {self._why_closed()}") from error
         connections.misses = 0
         try:
             return method.decode_response(data)
         except TransportError as error:
-            raise TransportError(f"{what}: the answer is {error}") from error
+            raise TransportError(f"{what}: invalid response: {error}") from error
 
     def pipeline(
         self,
@@ -215,7 +217,11 @@ class GrpcTransport(NetworkTransport["Peer"]):
         on_reply: Callable[[AppendEntriesResponse], None],
         on_error: Callable[[RaftError], None],
     ) -> AppendPipeline:
-        """See the interface.  Take no lock in ``on_reply`` that is held somewhere around ``close``."""
+        """Open a pipeline as described in ``Transport.pipeline``.
+
+        To avoid a deadlock, ``on_reply`` must not acquire a lock that any thread holds while calling
+        ``close``.
+        """
         connections = self._connect(peer)
         self._check_for_threads(f"pipeline to {peer.id} at {peer.address}")
         try:
@@ -256,10 +262,10 @@ class GrpcTransport(NetworkTransport["Peer"]):
         if self._admin is not None:
             self._admin.close()
         if not served:
-            self._server.start()  # a server that never started does not give its port back
+            self._server.start()  # A gRPC server that was never started does not release its port.
         self._server.stop(None)
 
-    # ── calling ──
+    # ── Client side ──
 
     def _new_connections(self, address: str) -> Peer:
         peer = Peer(address, self._new_channel)
@@ -287,12 +293,13 @@ class GrpcTransport(NetworkTransport["Peer"]):
         return grpc.secure_channel(target, credentials, options=self._channel_options)
 
     def _check_for_threads(self, what: str) -> None:
-        """Find out if a stream's threads could be started.
+        """Check that the threads needed for a stream can be started.
 
-        If grpc cannot start its own, the channel brings no answers any more, and closing it never ends.
+        If gRPC fails to start one of its own threads, the channel stops delivering responses and closing it
+        hangs.
 
         Raises:
-            TransportError: they could not.
+            TransportError: A thread could not be started.
         """
         inboxes = [self._runtime.inbox("check") for _ in range(_THREADS_OF_STREAM)]
         try:
@@ -305,11 +312,13 @@ class GrpcTransport(NetworkTransport["Peer"]):
                 inbox.put(None)
 
     def _missed(self, connections: Peer) -> None:
-        """A call ran into its deadline.  Connect anew if the peer has been silent for a while.
+        """Record an RPC timeout, and reconnect if the peer has been silent for too long.
 
-        A host that vanished without a word looks like this for as long as the operating system keeps
-        its connections: DEAD_SECONDS or, where it cannot be told, a quarter of an hour.  So does a slow
-        link that a snapshot fills: that would begin anew for ever, and finds out by itself if it is stuck.
+        A host that disappears without closing its connections causes timeouts until the operating system
+        drops them, which takes ``DEAD_SECONDS``, or 15 minutes where that limit cannot be set. A slow link
+        that is saturated by a snapshot causes timeouts too. Closing the snapshot's connection would restart
+        the transfer endlessly, so only the control connection is replaced during an upload. The upload
+        detects stalls itself.
         """
         now = self._runtime.now()
         if connections.misses == 0:
@@ -320,12 +329,12 @@ class GrpcTransport(NetworkTransport["Peer"]):
         with self._lock:
             misses, connections.misses = connections.misses, 0
             if self._peers.get(connections.address) is not connections or misses < _SILENT_CALLS:
-                return  # another call's thread was faster
+                return  # Another thread has already reconnected.
             is_uploading = connections.is_uploading
             if not is_uploading:
                 del self._peers[connections.address]
         _log.warning(
-            "connecting anew peer_address=%s calls_without_answer=%d silent_s=%.1f",
+            "reconnecting after repeated timeouts peer_address=%s timeouts=%d silent_s=%.1f",
             connections.address,
             misses,
             now - connections.silent_since,
@@ -336,36 +345,38 @@ class GrpcTransport(NetworkTransport["Peer"]):
             connections.close()
 
     def _is_server(self, connections: Peer, request: Request, timeout: float) -> bool:
-        """Whether one is there that does not know a call: another program may have the port of a dead one.
+        """Return whether a Raft server is listening at an address that returned UNIMPLEMENTED.
 
-        Nothing changes by it: a vote in term 0 is of no use to anybody.
+        An unrelated gRPC service may have taken over the port of a dead peer. The probe is a vote request for
+        term 0, which has no effect on the receiver.
         """
         method = METHODS[RequestVoteRequest]
         vote = method.encode_request(RequestVoteRequest(request.header, 0, 0, 0))
         try:
             connections.unary(method, False)(vote, timeout=max(timeout, 0.0))
         except grpc.RpcError as error:
-            return error.code() is grpc.StatusCode.UNKNOWN  # a refusal is an answer, too
-        except ValueError:  # the channel has been closed
+            # An error from the handler also proves a Raft server.
+            return error.code() is grpc.StatusCode.UNKNOWN
+        except ValueError:  # The channel is closed.
             return False
         return True
 
     def _explain(self, what: str, error: grpc.RpcError) -> RaftError:
         code, details = error.code(), error.details() or "no reason given"
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            return UnsupportedProtocolError(f"{what}: that server does not know this call ({details})")
+            return UnsupportedProtocolError(f"{what}: the peer does not support this RPC ({details})")
         if code is grpc.StatusCode.UNAVAILABLE:
             kind = NotDeliveredError if details.startswith(_NEVER_CONNECTED) else TransportError
-            return kind(f"{what}: it cannot be reached ({details})")
+            return kind(f"{what}: the peer is unreachable ({details})")
         if code is grpc.StatusCode.CANCELLED:
             return TransportError(f"{what}: {self._why_closed(details)}")
-        if code is grpc.StatusCode.UNKNOWN:  # Go's code for what a handler answered
-            return TransportError(f"{what}: it answered: {details}")
+        if code is grpc.StatusCode.UNKNOWN:  # The code that Go uses for an error returned by a handler.
+            return TransportError(f"{what}: the peer returned an error: {details}")
         if details.startswith(_TOO_MANY_CALLS):
             return NotDeliveredError(f"{what}: {details}")
         return TransportError(f"{what}: {code.name}: {details}")
 
-    # ── serving; on grpc's threads ──
+    # ── Server side, on gRPC's threads ──
 
     def _rpc_handlers(self) -> list[grpc.GenericRpcHandler]:
         by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
@@ -385,11 +396,11 @@ class GrpcTransport(NetworkTransport["Peer"]):
         return [grpc.method_handlers_generic_handler(service, calls) for service, calls in by_service.items()]
 
     def _hand_over(self, method: Method, pending: Pending, data: bytes) -> Pending:
-        """Give a request that has just arrived to the handler; a worker sends the answer."""
+        """Decode a request and pass it to the handler. A worker sends the response later."""
         try:
             request = method.decode_request(data)
         except TransportError as error:
-            pending.respond(TransportError(f"{method.name}: {error}"))
+            pending.respond(TransportError(f"invalid {method.name} request: {error}"))
             return pending
         pending.sender = request.header.id
         self._deliver(method.name, IncomingRpc(request, pending.respond, len(data), pending.is_abandoned))
@@ -397,7 +408,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
 
     def _receive_unary(self, method: Method, data: bytes) -> PendingCall | bytes:
         if self.caller_filter is not None:
-            return data  # gRPC reveals the caller only to the worker, so the worker hands it over.
+            return data  # gRPC reveals the caller only to the worker, so the worker dispatches the request.
         pending = PendingCall(self._runtime)
         self._hand_over(method, pending, data)
         return pending
@@ -419,7 +430,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
             pending.answered.wait()
         answer = pending.answer
         if answer is None:
-            return b""  # the caller has gone; nobody reads this
+            return b""  # The caller has disconnected, so this value is discarded.
         if isinstance(answer, RaftError):
             context.abort(grpc.StatusCode.UNKNOWN, str(answer))
         return method.encode_response(answer)
@@ -428,7 +439,10 @@ class GrpcTransport(NetworkTransport["Peer"]):
         check_caller(self.caller_filter, context)
         stream = InboundStream(self._runtime)
         if not self._streams.admit(stream):
-            context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{_MAX_INBOUND_STREAMS} streams are open")
+            context.abort(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                f"too many inbound streams (limit: {_MAX_INBOUND_STREAMS})",
+            )
         try:
             if not context.add_callback(stream.end):
                 return
@@ -448,7 +462,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
     def _read_stream(
         self, stream: InboundStream, requests: Iterator[Pending], context: grpc.ServicerContext
     ) -> None:
-        """Read on while earlier requests wait for their answers: the handler may join them."""
+        """Keep reading requests while earlier ones await their responses, so that the handler can batch them."""
         try:
             for pending in requests:
                 pending.context = context
@@ -457,7 +471,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
                 if not stream.take(pending):
                     return
         except grpc.RpcError:
-            pass  # cancelled, or the connection is gone
+            pass  # The RPC was canceled or the connection was lost.
         finally:
             stream.end_of_requests()
 
@@ -466,7 +480,8 @@ class GrpcTransport(NetworkTransport["Peer"]):
         stream = InboundSnapshot(self._runtime, context)
         if not self._snapshots.admit(stream):
             context.abort(
-                grpc.StatusCode.RESOURCE_EXHAUSTED, f"{_MAX_INBOUND_SNAPSHOTS} snapshots are coming in"
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                f"too many inbound snapshots (limit: {_MAX_INBOUND_SNAPSHOTS})",
             )
         try:
             answer = self._receive_snapshot(stream, messages, context)
@@ -483,13 +498,13 @@ class GrpcTransport(NetworkTransport["Peer"]):
         try:
             request, data = decode_install_snapshot(next(messages, b""))
         except TransportError as error:
-            return TransportError(f"{INSTALL_SNAPSHOT}: {error}")
+            return TransportError(f"invalid {INSTALL_SNAPSHOT} request: {error}")
         except grpc.RpcError:
-            return TransportError("the sender has gone")
+            return TransportError("the sender disconnected")
         self._snapshots.name(stream, request.header.id)
         receiver = stream.begin(request.size, data)
         if self._closed or not context.add_callback(stream.gone):
-            return TransportError(f"the server at {self._address} is closing")
+            return TransportError(f"the server at {self._address} is shutting down")
         self._workers.submit(stream.read, receiver, messages)
         answer = self._deliver_snapshot(INSTALL_SNAPSHOT, request, receiver)
         if not isinstance(answer, RaftError) and not takes_early_answer(context):

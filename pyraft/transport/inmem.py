@@ -1,14 +1,13 @@
-"""Servers of one process that talk without a network, and the ways in which that network fails.
+"""An in-memory transport for servers in one process, with injectable network faults.
 
-Messages are handed over as they are.  Without a delay there is no thread: the caller's
-thread puts the request into the peer's hands and waits for the answer, and the thread
-that answers a pipelined request calls ``on_reply``.  With a delay one thread carries the
-messages of the whole network.
+Messages are passed as objects, without serialization. Without a delay, RPCs need no extra thread: the calling
+thread passes the request to the peer's handler and waits for the response, and the thread that responds to a
+pipelined request calls ``on_reply``. With a delay, a single thread delivers all messages of the network. The
+receiver of a snapshot always runs on its own thread.
 
-What is lost is silent, as on a real network: a call runs into its deadline.  A pipeline
-that loses a message breaks, as a connection would, and so does the stream of a snapshot
-(whose receiver has a thread).  A server that is not there refuses at once.  Everything
-waits through the ``Runtime``, so this works under any of them.
+As on a real network, messages are lost silently, and the RPC times out. A pipeline or snapshot stream that
+loses a message fails like a broken connection. An RPC to an address where no server is listening fails
+immediately. All waiting goes through the ``Runtime``, so the transport works with any runtime.
 """
 
 from __future__ import annotations
@@ -41,13 +40,13 @@ from .base import AppendPipeline, IncomingRpc, RpcHandler, Transport
 _log = logging.getLogger(__name__)
 
 Message = AnyRequest | SnapshotChunk | AnyResponse | RaftError
-"""What a drop rule gets to see."""
+"""A message, as passed to the ``when`` function of ``InmemNetwork.drop``."""
 
 _PER_ENTRY_BYTES = 24
 
 
 class InmemNetwork:
-    """Connects the ``InmemTransport``s of one process; loses and delays messages on request."""
+    """A network that connects ``InmemTransport`` instances and can drop or delay their messages."""
 
     def __init__(self, runtime: Runtime | None = None) -> None:
         self.runtime = ThreadRuntime() if runtime is None else runtime
@@ -60,17 +59,19 @@ class InmemNetwork:
         self._courier: _Courier | None = None
 
     def partition(self, *groups: Iterable[str] | str) -> None:
-        """Let only servers of one group reach each other; replaces an earlier partition.
+        """Partition the network so that only servers in the same group can communicate.
+
+        The new partition replaces any earlier one.
 
         Args:
-            groups: of addresses, or one address.  Servers named in none of them form one more
-                group, so ``partition("n1")`` cuts n1 off from everybody.
+            groups: Each group is an iterable of addresses or a single address. All unlisted servers form one
+                additional group, so ``partition("n1")`` isolates n1.
         """
         listed = [[group] if isinstance(group, str) else group for group in groups]
         self._group_of = {address: number for number, group in enumerate(listed, 1) for address in group}
 
     def heal(self) -> None:
-        """End the partition and every drop rule; delays stay."""
+        """Remove the partition and all drop rules. Delays remain in effect."""
         self._group_of = {}
         self._rules = []
 
@@ -80,13 +81,16 @@ class InmemNetwork:
         dst: str | None = None,
         when: float | Callable[[Message], bool] = 1.0,
     ) -> None:
-        """Lose messages from ``src`` to ``dst``, until ``heal``.  An answer travels from the peer back.
+        """Drop messages from ``src`` to ``dst`` until ``heal`` is called.
+
+        The rule applies to both requests and responses. The source of a response is the server that responds.
 
         Args:
-            src, dst: addresses; None = any.
-            when: a probability, or a function that is given the message and says whether to lose it.
-                It is called on the thread that sends, which may be a server's main thread: it must
-                not block.
+            src: The source address, or None for any.
+            dst: The destination address, or None for any.
+            when: The probability of dropping a message, or a function that takes the message and returns
+                whether to drop it. The function runs on the sending thread, which may be a server's main
+                thread, and must not block.
         """
 
         def lost(from_: str, to: str, message: Message) -> bool:
@@ -97,16 +101,18 @@ class InmemNetwork:
         self._rules = [*self._rules, lost]
 
     def delay(self, seconds: float | Callable[[str, str], float]) -> None:
-        """Let every message take ``seconds`` one way, or what ``seconds(src, dst)`` says; 0 = no delay.
+        """Delay every message.
 
-        The function is called on the thread that sends, and must not block.
+        Args:
+            seconds: The one-way delay, or 0 for none. Can also be a function ``(src, dst)`` that returns the
+                delay; it runs on the sending thread and must not block.
         """
         if callable(seconds):
             self._delay = seconds
         else:
             self._delay = (lambda src, dst: seconds) if seconds > 0 else None
 
-    # ── for the transports ──
+    # ── Used by the transports ──
 
     def _join(self, transport: InmemTransport) -> None:
         address = transport.local_address
@@ -116,8 +122,8 @@ class InmemNetwork:
                 self._transports[address] = transport
         if taken:
             raise TransportError(
-                f"address {address} is taken on this network: close the transport that has it, "
-                f"or give every server an address of its own"
+                f"address {address} is already in use on this network: close the transport that uses it, or "
+                "give each server its own address"
             )
 
     def _leave(self, transport: InmemTransport) -> None:
@@ -143,10 +149,10 @@ class InmemNetwork:
         lose: Callable[[], None] | None,
         not_before: float = 0.0,
     ) -> float:
-        """Carry ``message``; exactly one of ``arrive`` and ``lose`` is called, now or later.
+        """Transmit ``message``, calling exactly one of ``arrive`` and ``lose``, now or later.
 
-        Returns the instant of arrival if it is delayed: what follows on the same stream gives
-        it as ``not_before`` and cannot overtake.
+        Return the arrival time if the message is delayed. To preserve order, the next message on the same
+        stream passes that time as ``not_before``.
         """
         if any(lost(src, dst, message) for lost in self._rules):
             if lose is not None:
@@ -162,7 +168,7 @@ class InmemNetwork:
             if self._courier is None and self._transports:
                 self._courier = _Courier(self.runtime)
             courier = self._courier
-        if courier is None:  # a late answer, when every server has closed
+        if courier is None:  # A late response, sent after all transports were closed.
             if lose is not None:
                 lose()
             return due
@@ -172,7 +178,7 @@ class InmemNetwork:
     def _arrive(
         self, src: str, dst: str, arrive: Callable[[], None], lose: Callable[[], None] | None
     ) -> None:
-        # Looked at on arrival: a partition also stops what is on its way.
+        # Check on arrival, so that a partition also drops messages that are already in flight.
         groups = self._group_of
         if not groups or groups.get(src, 0) == groups.get(dst, 0):
             arrive()
@@ -184,7 +190,7 @@ _STOP = object()
 
 
 class _Courier:
-    """The one thread that holds messages back until they are due."""
+    """The thread that holds delayed messages and delivers them when they are due."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -196,7 +202,7 @@ class _Courier:
         self._inbox.put((due, deliver))
 
     def stop(self) -> None:
-        """End the thread; what is on its way has nobody left to arrive at."""
+        """Stop the thread and discard pending messages, which have no recipients left."""
         self._inbox.put(_STOP)
 
     def _run(self) -> None:
@@ -207,7 +213,7 @@ class _Courier:
                 break
             if event is not None:
                 due, deliver = event
-                self._sent += 1  # equal instants: first come, first served
+                self._sent += 1  # Breaks ties between equal due times in FIFO order.
                 heapq.heappush(waiting, (due, self._sent, deliver))
             now = self._runtime.now()
             while waiting and waiting[0][0] <= now:
@@ -215,7 +221,7 @@ class _Courier:
                 try:
                     deliver()
                 except Exception:
-                    _log.exception("a message could not be delivered")
+                    _log.exception("failed to deliver a message")
         self._inbox.close(_discard)
 
 
@@ -224,22 +230,22 @@ def _discard(event: object) -> None:
 
 
 class InmemTransport(Transport):
-    """One server's end of an ``InmemNetwork``."""
+    """A transport that connects one server to an ``InmemNetwork``."""
 
     carries_questions = True
 
     def __init__(self, network: InmemNetwork, address: str) -> None:
-        """Take ``address`` on ``network``.
+        """Register the transport at ``address`` on ``network``.
 
         Raises:
-            TransportError: another transport has it.
+            TransportError: The address is already in use.
         """
         self._network = network
         self._address = address
         self._handler: RpcHandler | None = None
         self._closed = False
         self._lock = network.runtime.lock()
-        # What must fail when this transport closes: calls it made, requests it has not answered.
+        # Outbound and inbound operations in flight, which must fail when this transport closes.
         self._open: set[InmemCall | InmemPipeline | InmemSnapshot] = set()
         network._join(self)
 
@@ -258,10 +264,10 @@ class InmemTransport(Transport):
         def arrive() -> None:
             nonlocal target
             if call.outcome is not None:
-                return  # the caller has gone
+                return  # The caller has stopped waiting.
             target = self._network._serving(peer.address)
             if target is None:
-                call.finish(NotDeliveredError("nobody serves there"))
+                call.finish(NotDeliveredError("no server is listening at this address"))
             elif target._try_enter(call):
                 target._receive(request, respond, lambda: call.outcome is not None)
 
@@ -273,7 +279,7 @@ class InmemTransport(Transport):
         try:
             self._network._convey(self._address, peer.address, request, arrive, lose=None)
             if not call.answered.wait(timeout):
-                call.fail(f"no answer within {timeout:g} s")
+                call.fail(f"no response within {timeout:g} s")
         finally:
             self._exit(call)
             if target is not None:
@@ -293,12 +299,14 @@ class InmemTransport(Transport):
     ) -> AppendPipeline:
         target = self._network._serving(peer.address)
         if target is None:
-            raise TransportError(f"pipeline to {peer.id} at {peer.address}: nobody serves there")
+            raise TransportError(
+                f"pipeline to {peer.id} at {peer.address}: no server is listening at this address"
+            )
         stream = InmemPipeline(self, target, peer, on_reply, on_error)
         self._enter(stream)
         if not target._try_enter(stream):
             self._exit(stream)
-            raise TransportError(f"pipeline to {peer.id} at {peer.address}: it has just closed")
+            raise TransportError(f"pipeline to {peer.id} at {peer.address}: the peer's transport is closed")
         return stream
 
     def install_snapshot(
@@ -312,7 +320,7 @@ class InmemTransport(Transport):
         what = f"snapshot to {peer.id} at {peer.address}"
         target = self._network._serving(peer.address)
         if target is None:
-            raise TransportError(f"{what}: nobody serves there")
+            raise TransportError(f"{what}: no server is listening at this address")
         sender = SnapshotSender(self._network.runtime, what, request, source, timeout, is_over)
         stream = InmemSnapshot(self, target, request, sender)
         self._enter(stream)
@@ -353,10 +361,10 @@ class InmemTransport(Transport):
         is_abandoned: Callable[[], bool],
     ) -> None:
         handler = self._handler
-        assert handler is not None  # _serving() looked
+        assert handler is not None  # Checked by _serving().
         try:
             handler.receive(IncomingRpc(request, respond, _size_of(request), is_abandoned))
-        except Exception as error:  # its bug must not end the caller's thread
+        except Exception as error:  # A bug in the handler must not kill the caller's thread.
             _log.exception("the handler at %s failed", self._address)
             respond(TransportError(f"the handler at {self._address} failed: {error!r}"))
 

@@ -1,8 +1,8 @@
-"""gRPC's health service for one question: does this server lead?
+"""A gRPC health service that reports whether this server is the leader.
 
-Clients of github.com/Jille/raft-grpc-leader-rpc, such as ``raftadmin --leader``, watch it on all
-servers of a cluster and send their calls to the one that is healthy.  Each watcher holds a worker
-of the transport for as long as it is there, so there are only a few.
+Clients of github.com/Jille/raft-grpc-leader-rpc, such as ``raftadmin --leader``, watch this service on every
+server of a cluster and send their RPCs to the healthy one. Each watcher occupies a transport worker for as
+long as it is connected, so the number of watchers is limited.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ HEALTH_SERVICE = "grpc.health.v1.Health"
 _LEADER = "quis.RaftLeader"
 _MAX_WATCHERS = 16
 _LOOK_SECONDS = 0.1
-"""How often a watcher's worker looks; a client that waits for a leader waits for an election."""
+"""The polling interval of a watcher. A client that waits for a leader is waiting for an election anyway."""
 
 _Status = pb.HealthResponse.Status
 
 
 class Leading(Protocol):
-    """What of ``pyraft.Raft`` is used here."""
+    """The part of ``pyraft.Raft`` that the health service uses."""
 
     @property
     def state(self) -> Any: ...
 
 
 class LeaderHealth:
-    """Tells whether a server leads, once that server is attached."""
+    """The health service, which reports SERVING while the attached server is the leader."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -42,11 +42,11 @@ class LeaderHealth:
         self._watchers = 0
 
     def attach(self, raft: Leading) -> None:
-        """From now on it is ``raft`` that is asked."""
+        """Report the state of ``raft`` from now on."""
         self._raft = raft
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """The calls of the service, by name."""
+        """Return the service's RPC handlers by method name."""
         codecs: dict[str, Any] = {
             "request_deserializer": pb.HealthRequest.FromString,
             "response_serializer": pb.HealthResponse.SerializeToString,
@@ -68,7 +68,9 @@ class LeaderHealth:
     def _check(self, request: pb.HealthRequest, context: grpc.ServicerContext) -> pb.HealthResponse:
         status = self._status(request.service)
         if status == pb.HealthResponse.SERVICE_UNKNOWN:
-            context.abort(grpc.StatusCode.NOT_FOUND, f"only {_LEADER} is known here")
+            context.abort(
+                grpc.StatusCode.NOT_FOUND, f"unknown service; the only supported service is {_LEADER}"
+            )
         return pb.HealthResponse(status=status)
 
     def _watch(self, request: pb.HealthRequest, context: grpc.ServicerContext) -> Iterator[pb.HealthResponse]:
@@ -76,7 +78,9 @@ class LeaderHealth:
             has_room = self._watchers < _MAX_WATCHERS
             self._watchers += has_room
         if not has_room:
-            context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{_MAX_WATCHERS} clients are watching")
+            context.abort(
+                grpc.StatusCode.RESOURCE_EXHAUSTED, f"too many health watchers (limit: {_MAX_WATCHERS})"
+            )
         try:
             yield from self._changes(request.service, context)
         finally:

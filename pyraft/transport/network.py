@@ -1,8 +1,7 @@
-"""What transports on a real network have in common: an address, peers' connections, a handler, an end.
+"""Code shared by the gRPC and TCP transports.
 
-Addresses that servers are reached at.
-
-Which streams of other servers a transport has open: only so many, and one for each sender.
+``NetworkTransport`` manages the connections to peers, request dispatch and shutdown. ``StreamLimiter`` limits
+the number of inbound streams. The functions validate and convert addresses.
 """
 
 from __future__ import annotations
@@ -26,38 +25,40 @@ from .base import IncomingRpc, RpcHandler, SnapshotSource, Transport
 _log = logging.getLogger(__name__)
 
 CLOSE_SECONDS = 5.0
-"""So long closing waits for the threads to end."""
+"""How long ``close`` waits for threads to exit."""
 UNUSED_SECONDS = 600.0
-"""Connections that nobody has used for so long may belong to a server that was removed."""
+"""The idle time after which a peer's connections are closed, because the peer may have been removed."""
 
 
 class Connections(Protocol):
-    """What a transport has open to one address."""
+    """The open connections of a transport to one address."""
 
     used_at: float
-    """When they were last asked for."""
+    """The time at which the connections were last requested."""
 
     @property
     def is_in_use(self) -> bool:
-        """Whether something is on its way, or a pipeline is open."""
+        """Whether a transfer is in flight or a pipeline is open."""
 
     def close(self) -> None:
-        """Fail what is going on, and free the rest."""
+        """Fail all RPCs in flight and release all resources."""
 
     def join(self, timeout: float) -> None:
-        """Wait, at most ``timeout`` seconds each, until threads of its own have ended."""
+        """Wait up to ``timeout`` seconds for each of the connections' threads to exit."""
 
 
 C = TypeVar("C", bound=Connections)
 
 
 class NetworkTransport(Transport, Generic[C]):
-    """Keeps the connections by address, and hands what comes in to the handler."""
+    """A base class that caches connections by address and passes incoming requests to the handler."""
 
     carries_questions = True
 
     def __init__(self, name: str, max_workers: int) -> None:
-        """``name`` is for the threads; the subclass sets ``_address`` once it has one."""
+        """Initialize the transport with ``name`` as its thread name prefix. The subclass must set
+        ``_address``.
+        """
         refuse_patched_threads()
         self._runtime: Runtime = ThreadRuntime()
         self._lock = self._runtime.lock()
@@ -70,11 +71,15 @@ class NetworkTransport(Transport, Generic[C]):
 
     @abstractmethod
     def _new_connections(self, address: str) -> C:
-        """Connections to ``address``, none of them made yet.  Under the lock."""
+        """Return a new, unconnected set of connections to ``address``. Called with the lock held."""
 
     @abstractmethod
     def _stop(self, served: bool) -> None:
-        """Stop serving; ``served``: it ever began to.  The connections to peers are closed already."""
+        """Stop serving. Called after the connections to peers have been closed.
+
+        Args:
+            served: Whether ``serve`` was ever called.
+        """
 
     @property
     def local_address(self) -> str:
@@ -117,7 +122,7 @@ class NetworkTransport(Transport, Generic[C]):
             return connections
         with self._lock:
             if self._closed:
-                raise TransportError(f"to {peer.id} at {peer.address}: {self._why_closed()}")
+                raise TransportError(f"cannot connect to {peer.id} at {peer.address}: {self._why_closed()}")
             connections = self._peers.get(peer.address)
             if connections is None:
                 connections = self._peers[peer.address] = self._new_connections(peer.address)
@@ -128,7 +133,7 @@ class NetworkTransport(Transport, Generic[C]):
         return connections
 
     def _take_unused(self, now: float) -> list[C]:
-        """Connections to free: servers come and go, under new addresses, for as long as this one runs."""
+        """Remove and return the idle connections, which would otherwise pile up as members are replaced."""
         unused = [
             address
             for address, connections in self._peers.items()
@@ -139,7 +144,7 @@ class NetworkTransport(Transport, Generic[C]):
     def bytes_of(
         self, request: AppendEntriesRequest, encode: Callable[[AppendEntriesRequest], bytes]
     ) -> bytes:
-        """What ``encode`` makes of ``request``, once where a leader gives the very same one to all its peers."""
+        """Return ``encode(request)``, cached so that a request sent to all followers is encoded only once."""
         latest, data = self._latest
         if latest is not request:
             data = encode(request)
@@ -147,13 +152,13 @@ class NetworkTransport(Transport, Generic[C]):
         return data
 
     def _why_closed(self, otherwise: str = "") -> str:
-        """Why something that was open is not any more; ``otherwise``, unless the whole transport was closed."""
+        """Return the reason for a closed connection: the transport's shutdown, or else ``otherwise``."""
         if self._closed:
             return f"the transport at {self._address} is closed"
-        return otherwise or "its connections were closed meanwhile"
+        return otherwise or "the connections to the peer were closed"
 
     def _deliver(self, name: str, rpc: IncomingRpc) -> None:
-        """Let the handler take ``rpc``, and answer it later; if it cannot, that is the answer."""
+        """Pass ``rpc`` to the handler. If the handler raises, respond with the error."""
         try:
             self._present_handler().receive(rpc)
         except Exception as error:
@@ -162,7 +167,7 @@ class NetworkTransport(Transport, Generic[C]):
     def _deliver_snapshot(
         self, name: str, request: InstallSnapshotRequest, source: SnapshotSource
     ) -> InstallSnapshotResponse | RaftError:
-        """Let the handler read the snapshot; its answer, or why there is none."""
+        """Pass a snapshot to the handler and return its response or error."""
         try:
             return self._present_handler().receive_snapshot(request, source)
         except Exception as error:
@@ -171,60 +176,66 @@ class NetworkTransport(Transport, Generic[C]):
     def _present_handler(self) -> RpcHandler:
         handler = self._handler
         if handler is None or self._closed:
-            raise TransportError(f"the server at {self._address} is closing")
+            raise TransportError(f"the server at {self._address} is shutting down")
         return handler
 
 
 def _answer_of(error: Exception, name: str) -> RaftError:
     if isinstance(error, RaftError):
         return error
-    _log.error("the handler failed on %s", name, exc_info=error)
-    return TransportError(f"the handler failed on {name}: {error!r}")
+    _log.error("failed to handle %s", name, exc_info=error)
+    return TransportError(f"failed to handle {name}: {error!r}")
 
 
 def check_advertised(bind: str, advertise: str | None) -> str:
-    """The address under which others reach a server that listens on ``bind``; port 0 = as bound.
+    """Validate and return the address to advertise for a server that listens on ``bind``.
+
+    Port 0 in the result stands for the port that is eventually bound.
 
     Raises:
-        ConfigError: others could not call it.
+        ConfigError: The address is malformed, or is a wildcard address that peers cannot connect to.
     """
     host, _ = split_address(bind, "bind")
     if advertise is None:
         if is_everywhere(host):
             raise ConfigError(
-                f"bind={bind!r} means every address of this machine and none that others could call: "
-                f"pass advertise= too, the address under which the other servers reach this one"
+                f"bind={bind!r} is a wildcard address that peers cannot connect to: also pass advertise= "
+                "with the address at which the other servers reach this one"
             )
         return bind
     host, _ = split_address(advertise, "advertise")
     if is_everywhere(host):
         raise ConfigError(
-            f"advertise={advertise!r} is no address that others could call: use this machine's host name or IP"
+            f"advertise={advertise!r} is a wildcard address that peers cannot connect to: use this "
+            "machine's host name or IP address"
         )
     return advertise
 
 
 _GRPC_FILES = ("unix", "unix-abstract", "vsock", "external")
-"""What grpc, asked to listen there, takes for something else than a host."""
+"""Host names that gRPC interprets as a URI scheme in a listen address."""
 
 
 def grpc_target(address: str) -> str:
-    """``address`` for a grpc channel: without a scheme in front, a host called unix or dns would be taken for one."""
+    """Return ``address`` as a gRPC channel target.
+
+    The explicit scheme keeps gRPC from interpreting a host named ``unix`` or ``dns`` as a scheme.
+    """
     host, colon, port = address.rpartition(":")
     if not host.isascii():
-        with suppress(UnicodeError):  # certificates and name servers know it by that name, too
+        with suppress(UnicodeError):  # Certificates and DNS also use the IDNA form.
             host = host.encode("idna").decode()
     return f"dns:///{host}{colon}{port}"
 
 
 def grpc_bind(bind: str, host: str, port: int) -> str:
-    """``bind``, which is ``host`` and ``port``, for a grpc server.
+    """Return ``bind``, which consists of ``host`` and ``port``, as a listen address for a gRPC server.
 
     Raises:
-        OSError: no name server knows the host.
+        OSError: The host name cannot be resolved.
     """
     if not host:
-        return f"[::]:{port}"  # IPv4, too
+        return f"[::]:{port}"  # Also accepts IPv4.
     if host not in _GRPC_FILES:
         return bind
     family, *_, found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
@@ -232,20 +243,20 @@ def grpc_bind(bind: str, host: str, port: int) -> str:
 
 
 class InboundStream(Protocol):
-    """A stream that another server has opened."""
+    """A stream opened by a peer."""
 
     def end(self) -> None:
-        """Wake everybody who waits in it, so that they leave it."""
+        """Close the stream and wake all threads that are blocked on it."""
 
     def fail(self, error: RaftError) -> None:
-        """End it, and tell the other side why."""
+        """Close the stream and report ``error`` to the peer."""
 
 
 S = TypeVar("S", bound=InboundStream)
 
 
 class Admission(Generic[S]):
-    """The inbound streams of one kind, and whose they are."""
+    """A registry of inbound streams that limits their total number and allows one per sender."""
 
     def __init__(self, runtime: Runtime, limit: int) -> None:
         self._limit = limit
@@ -259,7 +270,10 @@ class Admission(Generic[S]):
         return iter(list(self._senders))
 
     def admit(self, stream: S) -> bool:
-        """Whether there is room for one more, at the price of one that has not said whose it is."""
+        """Register ``stream`` and return True, or return False if the limit has been reached.
+
+        At the limit, a stream that has not yet identified its sender is closed to make space.
+        """
         nameless = None
         with self._lock:
             if len(self._senders) >= self._limit:
@@ -273,9 +287,12 @@ class Admission(Generic[S]):
         return True
 
     def name(self, stream: S, sender: str) -> None:
-        """End the stream that ``sender`` had before: it has forgotten it, or will never know."""
+        """Record the sender of ``stream``, and fail any older stream from the same sender.
+
+        The sender has either abandoned the older stream or cannot detect that it is dead.
+        """
         if self._senders.get(stream, sender) == sender:
-            return  # known, or ended already
+            return  # Already identified, or already closed.
         with self._lock:
             older = [s for s, known in self._senders.items() if known == sender and s is not stream]
             for one in older:
@@ -283,9 +300,9 @@ class Admission(Generic[S]):
             if stream in self._senders:
                 self._senders[stream] = sender
         for one in older:
-            one.fail(TransportError(f"a newer stream of {sender} took over"))
+            one.fail(TransportError(f"replaced by a newer stream from {sender}"))
 
     def drop(self, stream: S) -> None:
-        """It has ended."""
+        """Unregister a stream that has been closed."""
         with self._lock:
             self._senders.pop(stream, None)

@@ -1,11 +1,12 @@
-"""Raft over TCP, byte for byte as hashicorp/raft's NetworkTransport does it (msgpack_wire.py).
+"""A TCP transport that is wire-compatible with the ``NetworkTransport`` of hashicorp/raft.
 
-A connection carries one request after the other, answered in order; a call has one of its own
-for as long as it takes, so that nothing queues behind anything.  Idle ones are kept for the next.
+A connection carries a sequence of requests, and the responses come back in the same order. Each RPC has
+exclusive use of a connection, so RPCs never queue behind each other. Idle connections are pooled for reuse.
 
-Threads: one accepts; each inbound connection has one, which reads requests and hands them to the
-handler; whoever answers writes the answer.  Calls are made on the caller's thread; a pipeline has
-one thread, which reads its answers.  A second one writes where a connection takes nothing at once.
+One thread accepts connections. Each inbound connection has a thread that reads requests and passes them to
+the handler; the thread that produces a response also writes it. Outbound RPCs run on the caller's thread, and
+each pipeline has a thread that reads its responses. If a non-blocking write cannot complete, a worker writes
+the rest.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _ACCEPT_AGAIN_SECONDS = 0.05
 
 
 class TcpTransport(NetworkTransport["Pool"]):
-    """Serves and calls other servers over TCP."""
+    """A transport that sends and serves Raft RPCs over TCP, using the protocol of hashicorp/raft."""
 
     def __init__(
         self,
@@ -60,28 +61,32 @@ class TcpTransport(NetworkTransport["Pool"]):
         max_pool: int = 3,
         timeout: float = 10.0,
     ) -> None:
-        """Take the address ``bind``; requests are accepted from ``serve`` on.
+        """Bind the listen address. Requests are accepted once ``serve`` is called.
 
         Args:
-            bind: ``host:port``; port 0 = any free one.
-            advertise: under which address others reach this server, if not ``bind``.
-            tls: None = plain text.  For a Go server it is a StreamLayer of crypto/tls.
-            max_pool: so many idle connections are kept for each peer.
-            timeout: seconds after which a connection is given up: one on which half a message
-                has come, one that takes no bytes, a pipeline whose next answer does not come.
+            bind: The ``host:port`` to listen on. Port 0 selects a free port.
+            advertise: The address at which peers reach this server. Defaults to ``bind``.
+            tls: The mutual TLS settings, or None for plaintext. A Go peer needs a ``StreamLayer`` based on
+                crypto/tls.
+            max_pool: The maximum number of idle connections to keep per peer.
+            timeout: Seconds after which a stalled connection is closed: a message is only partly received,
+                the peer accepts no data, or a pipeline's next response is overdue.
 
         Raises:
-            TransportError: the address cannot be bound.
-            ConfigError: ``bind`` or ``advertise`` is no address that others could use, a number
-                makes no sense, or ``tls`` cannot be used.
+            TransportError: The address cannot be bound.
+            ConfigError: ``bind`` or ``advertise`` is not an address that peers can use, or ``max_pool``,
+                ``timeout`` or ``tls`` is invalid.
         """
         refuse_patched_sockets()
         advertised = check_advertised(bind, advertise)
         self.listens_there = advertised == bind
         if type(max_pool) is not int or max_pool < 0:
-            raise ConfigError(f"max_pool={max_pool!r}: use a number of connections, 0 or more")
+            raise ConfigError(f"max_pool must be a non-negative integer, got {max_pool!r}")
         if type(timeout) not in (int, float) or not 0 < timeout < FOR_EVER:
-            raise ConfigError(f"timeout={timeout!r}: use a number of seconds above 0")
+            raise ConfigError(
+                f"timeout must be a number of seconds greater than 0 and less than {FOR_EVER:.0f}, got "
+                f"{timeout!r}"
+            )
         super().__init__(f"pyraft-tcp-{bind}", _MAX_WORKERS)
         self._certificates = None if tls is None else Certificates(self._runtime, tls)
         self._contexts = None if tls is None else (tls, contexts(tls))
@@ -110,7 +115,7 @@ class TcpTransport(NetworkTransport["Pool"]):
         pool = self._connect(peer)
         if call.is_ours and pool.is_stranger_to(call):
             raise UnsupportedProtocolError(
-                f"{what}: that server does not know this call, as it showed before"
+                f"{what}: the peer does not support this RPC, according to earlier attempts"
             )
         try:
             try:
@@ -118,51 +123,58 @@ class TcpTransport(NetworkTransport["Pool"]):
             except HungUpError:
                 if not call.may_be_unknown:
                     raise
-                # So a Go server takes a call that it does not know; or it has just ended, or
-                # closed an old connection: then this will be another error, or none.
+                # A Go server closes the connection when it receives an unknown RPC. But the peer may also
+                # have just stopped or closed an idle connection, in which case a retry on a new connection
+                # succeeds or fails with a different error.
                 if isinstance(request, AskRequest) and request.data:
                     raise self._lost(pool, call, request, deadline) from None
                 response = self._exchange(pool, call, data, deadline, anew=True)
         except NotConnectedError as error:
             late = isinstance(error.why, TimeoutError)
-            reason = f"no answer within {timeout:g} s" if late else f"it cannot be reached ({error.why})"
+            reason = f"no response within {timeout:g} s" if late else f"the peer is unreachable ({error.why})"
             raise NotDeliveredError(f"{what}: {self._why_closed(reason)}") from error.why
         except TimeoutError as error:
-            raise TransportError(f"{what}: no answer within {timeout:g} s") from error
+            raise TransportError(f"{what}: no response within {timeout:g} s") from error
         except HungUpError as error:
             if call.may_be_unknown and not self._closed and self._answers(pool, call, request, deadline):
                 pool.hung_up_on(call)
-                raise UnsupportedProtocolError(f"{what}: that server does not know this call") from error
+                raise UnsupportedProtocolError(f"{what}: the peer does not support this RPC") from error
             raise TransportError(f"{what}: {self._why_closed(str(error))}") from error
         except OSError as error:
-            raise TransportError(f"{what}: {self._why_closed(f'it cannot be reached ({error})')}") from error
+            raise TransportError(
+                f"{what}: {self._why_closed(f'the peer is unreachable ({error})')}"
+            ) from error
         except TransportError as error:
-            raise TransportError(f"{what}: {self._why_closed(f'the answer is {error}')}") from error
+            raise TransportError(f"{what}: {self._why_closed(f'invalid response: {error}')}") from error
         if call.is_ours:
             pool.knows(call)
         if isinstance(response, str):
-            raise TransportError(f"{what}: it answered: {response}")
+            raise TransportError(f"{what}: the peer returned an error: {response}")
         answer: Response = response
         return answer
 
     def _lost(self, pool: Pool, call: Call, question: AskRequest, deadline: float) -> TransportError:
-        """The error of a question on which the connection broke: it must not be asked twice.
+        """Return the error for an ``AskRequest`` whose connection was closed before the response arrived.
+
+        The request must not be delivered twice, so an empty request is sent instead to find out whether the
+        peer supports the RPC at all.
 
         Raises:
-            HungUpError: the peer does so on any question, so it does not know them.
+            PeerClosedError: The peer also closed the connection on the empty request, so it lacks support.
         """
         with suppress(NotConnectedError, OSError, TransportError):
             self._exchange(
                 pool, call, encode_request(AskRequest(question.header, question.to)), deadline, anew=True
             )
-        return TransportError("lost: the connection broke, and the question may have been heard")
+        return TransportError("the connection was lost; the request may or may not have been delivered")
 
     def _answers(self, pool: Pool, call: Call, request: Request, deadline: float) -> bool:
-        """Whether a server is there that does not know ``call``: a proxy before a dead one hangs up on all.
+        """Return whether a Raft server is listening at an address that closed the connection on ``call``.
 
-        Nothing changes by it: a vote in term 0 is of no use to anybody.
+        A proxy in front of a dead server closes the connection on every RPC, which must not be mistaken for
+        an unsupported RPC. The probe is a vote request for term 0, which has no effect on the receiver.
         """
-        if not call.is_ours:  # who asks for pre-votes finds that out
+        if not call.is_ours:  # For a pre-vote, the candidate makes this check itself.
             return True
         vote = RequestVoteRequest(request.header, 0, 0, 0)
         try:
@@ -176,13 +188,14 @@ class TcpTransport(NetworkTransport["Pool"]):
         return True
 
     def _exchange(self, pool: Pool, call: Call, data: bytes, deadline: float, anew: bool = False) -> Any:
-        """Send ``data`` and return the answer: a response, or the text of an error.
+        """Send ``data`` and return the decoded response, or the message of the peer's error.
 
         Raises:
-            NotConnectedError: nothing was sent.
-            HungUpError: the peer closed the connection instead.
-            TimeoutError, OSError: no answer in time; the connection broke.
-            TransportError: the answer is none.
+            NotConnectedError: Connecting failed, so nothing was sent.
+            PeerClosedError: The peer closed the connection instead of responding.
+            TimeoutError: No response arrived by ``deadline``.
+            OSError: The connection failed.
+            TransportError: The response is invalid.
         """
         try:
             client = pool.take(deadline, anew)
@@ -202,7 +215,11 @@ class TcpTransport(NetworkTransport["Pool"]):
         on_reply: Callable[[AppendEntriesResponse], None],
         on_error: Callable[[RaftError], None],
     ) -> AppendPipeline:
-        """See the interface.  Take no lock in ``on_reply`` that is held somewhere around ``close``."""
+        """Open a pipeline as described in ``Transport.pipeline``.
+
+        To avoid a deadlock, ``on_reply`` must not acquire a lock that any thread holds while calling
+        ``close``.
+        """
         stream = TcpPipeline(self, self._connect(peer), peer, on_reply, on_error)
         self._submit(stream.run)
         return stream
@@ -239,7 +256,8 @@ class TcpTransport(NetworkTransport["Pool"]):
         if self._accepting is not None:
             try:
                 self._listener.shutdown(socket.SHUT_RDWR)
-            except OSError:  # not everywhere does that wake who accepts
+            # On some platforms shutdown() cannot interrupt accept(), so connect to wake the thread.
+            except OSError:
                 with suppress(OSError):
                     socket.create_connection(self._listener.getsockname()[:2], 1.0).close()
             self._accepting.join(CLOSE_SECONDS)
@@ -248,13 +266,14 @@ class TcpTransport(NetworkTransport["Pool"]):
     def _connection(
         self, sock: socket.socket | None = None, peer_host: str = "", timeout: float = 0.0
     ) -> Connection:
-        """One that was accepted, or one to be made with the server on ``peer_host``.
+        """Wrap the accepted socket ``sock``, or create an unconnected outbound connection to ``peer_host``.
 
         Args:
-            timeout: seconds without progress after which sending fails, if more than the transport's.
+            timeout: Seconds without progress after which sending fails. Never less than the transport's
+                timeout.
 
         Raises:
-            OSError: it is gone already; or no certificate could be for that host.
+            OSError: The socket is already disconnected, or ``peer_host`` is not a valid TLS host name.
         """
         timeout = max(timeout, self._timeout)
         if self._certificates is None:
@@ -263,10 +282,10 @@ class TcpTransport(NetworkTransport["Pool"]):
         try:
             return TlsConnection(self._runtime, self._workers.submit, timeout, context, peer_host, sock)
         except ValueError as error:
-            raise OSError(f"{peer_host!r} is no host for a certificate: {error}") from error
+            raise OSError(f"invalid TLS host name {peer_host!r}: {error}") from error
 
     def _present_contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-        """To accept connections, and to make them, with the certificates that are in force now."""
+        """Return the inbound and outbound SSL contexts, rebuilding them if the certificates have changed."""
         assert self._certificates is not None and self._contexts is not None
         tls, made = self._contexts
         current = self._certificates.current()
@@ -287,24 +306,29 @@ class TcpTransport(NetworkTransport["Pool"]):
         except RuntimeError as error:
             raise TransportError(self._why_closed(str(error))) from error
 
-    # ── serving ──
+    # ── Server side ──
 
     def _accept(self) -> None:
         while not self._closed:
             try:
                 sock, address = self._listener.accept()
             except OSError as error:
-                if not self._closed:  # out of descriptors, or the peer went while it waited
-                    _log.warning("cannot accept a connection address=%s error=%s", self._address, error)
+                # Out of file descriptors, or the peer disconnected while in the backlog.
+                if not self._closed:
+                    _log.warning("failed to accept a connection address=%s error=%s", self._address, error)
                     self._over.wait(_ACCEPT_AGAIN_SECONDS)
                 continue
             try:
                 inbound = Inbound(self, sock, _name_of(address))
-            except OSError:  # gone already
+            except OSError:  # The peer has already disconnected.
                 sock.close()
                 continue
             if not self._inbound.admit(inbound):
-                _log.warning("refused a connection from=%s: %d are open", inbound.name, _MAX_INBOUND)
+                _log.warning(
+                    "rejected a connection from=%s: too many open connections (limit: %d)",
+                    inbound.name,
+                    _MAX_INBOUND,
+                )
                 inbound.connection.close()
                 continue
             try:
@@ -317,5 +341,5 @@ class TcpTransport(NetworkTransport["Pool"]):
 
 
 def _name_of(address: Any) -> str:
-    """For the log; an IPv4 address is shown as one on a socket that takes both."""
+    """Format a socket address for the log, showing an IPv4-mapped IPv6 address as plain IPv4."""
     return f"{address[0].removeprefix('::ffff:')}:{address[1]}"

@@ -1,6 +1,6 @@
-"""The certificates of a server, for every transport.
+"""TLS settings and SSL contexts for transports, servers and clients.
 
-The certificates in force: read anew once their files have changed, and complained of before they end.
+``Certificates`` reloads the settings when their files change and warns before a certificate expires.
 """
 
 from __future__ import annotations
@@ -27,39 +27,41 @@ _ENCRYPTED = re.compile(rb"-----BEGIN ENCRYPTED PRIVATE KEY-----|Proc-Type: *4, 
 
 Stamp = tuple[int, int, int, int] | None
 
-_LOOK_EVERY = 60.0  # seconds between looks at the files, if nobody connects
-_LOOK_AGAIN = 1.0  # if somebody does
+_LOOK_EVERY = 60.0  # Seconds between file checks while no new connections are made.
+_LOOK_AGAIN = 1.0  # Minimum seconds between file checks triggered by new connections.
 _JUDGE_EVERY = 60 * 60.0
 _HOUR = 60 * 60
 _DAY = 24 * _HOUR
 _SOON_DAYS = 21
 _SHORT_LIVED_DAYS = 3
-"""Certificates that are made anew all the time are complained of once a quarter of their time is left."""
+"""Certificates with at most this lifetime cause a warning only in the last quarter of it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """Mutual TLS: both sides show a certificate, and both must be signed by ``ca``.
+    """Settings for mutual TLS: both sides present a certificate, and both must be signed by ``ca``.
 
-    Any certificate that ``ca`` signed can act as a member, so give the cluster a CA of its own and
-    issue client certificates from ``client_ca``. A member's certificate must name the host under
-    which other servers and clients reach it.
+    Any certificate that ``ca`` signed can act as a member, so give the cluster its own CA and issue client
+    certificates from ``client_ca``. A member's certificate must name the host at which other servers and
+    clients reach it.
 
     A client that authenticates with a bearer token needs only ``ca``.
     """
 
     certificate: bytes = b""
-    """PEM; intermediate certificates may follow. Empty for a client without a certificate."""
+    """The PEM certificate, optionally followed by intermediates. Empty for a client without a certificate."""
     private_key: bytes = field(default=b"", repr=False)
-    """PEM, not encrypted. Empty for a client without a certificate."""
+    """The unencrypted PEM private key. Empty for a client without a certificate."""
     ca: bytes = b""
-    """PEM. Required: the CA that signs the members' certificates."""
+    """The PEM certificate of the CA that signs the members' certificates. Required."""
     client_ca: bytes | None = field(default=None, kw_only=True)
-    """PEM. The CA that signs client certificates. A ``Server`` trusts it on its client port only."""
+    """The PEM certificate of the CA that signs client certificates. A ``Server`` trusts it only on its client
+    port.
+    """
     files: tuple[Path | None, Path | None, Path | None] | None = field(default=None, kw_only=True)
-    """The files of ``certificate``, ``private_key`` and ``ca``; set by ``from_files``."""
+    """The paths of ``certificate``, ``private_key`` and ``ca``, set by ``from_files``."""
     client_ca_file: Path | None = field(default=None, kw_only=True)
-    """The file of ``client_ca``; set by ``from_files``."""
+    """The path of ``client_ca``, set by ``from_files``."""
 
     @classmethod
     def from_files(
@@ -90,15 +92,15 @@ class Tls:
         )
 
     def reloaded(self) -> Tls:
-        """Return the settings that the files hold now, or this object if it was not read from files.
+        """Reread the files and return the new settings, or return this object if it was not read from files.
 
         Raises:
-            ConfigError: As for ``from_files``.
+            ConfigError: A file is missing, unreadable or not PEM, or the private key is encrypted.
         """
         return self if self.files is None else Tls.from_files(*self.files, client_ca=self.client_ca_file)
 
     def stamp(self) -> tuple[Stamp, ...]:
-        """It is another one once one of the files is, also where a link leads to another file."""
+        """Return a value that changes whenever one of the files changes or a symlink to it is retargeted."""
         return tuple(stamp_of(file) for file in (*(self.files or ()), self.client_ca_file) if file)
 
     def __post_init__(self) -> None:
@@ -125,8 +127,8 @@ def _read(file: Path | None) -> bytes:
     try:
         content = as_utf8(file.read_bytes())
     except OSError as error:
-        raise ConfigError(f"tls: {file} cannot be read: {error.strerror or error}") from error
-    if not content:  # A file that is being rewritten must not pass for "no certificate".
+        raise ConfigError(f"tls: cannot read {file}: {error.strerror or error}") from error
+    if not content:  # A file that is being rewritten must not be mistaken for "no certificate".
         raise ConfigError(f"tls: {file} is not PEM: the file is empty")
     return content
 
@@ -142,15 +144,15 @@ def _reject_encrypted(key: bytes, file: Path | None = None) -> None:
 
 
 def as_utf8(text: bytes) -> bytes:
-    """``text`` without what Windows adds: a byte-order mark, or two bytes for each character."""
+    """Convert ``text`` to plain UTF-8. Windows tools may add a byte order mark or write UTF-16."""
     encoding = json.detect_encoding(text)
     return text if encoding == "utf-8" else text.decode(encoding, "replace").encode()
 
 
 def stamp_of(file: Path) -> Stamp:
-    """It is another one once the file is, or its owner or rights are, also where a link leads to another.
+    """Return a value that changes with the file's content, owner, permissions or symlink target.
 
-    None: there is none.
+    Return None if the file does not exist or cannot be accessed.
     """
     try:
         status = file.stat()
@@ -160,15 +162,15 @@ def stamp_of(file: Path) -> Stamp:
 
 
 def certificates_in(pem: bytes) -> list[str]:
-    """The certificates in ``pem``: a file may say in any language, between its blocks, whose they are."""
+    """Return the certificate blocks in ``pem``, without the possibly non-ASCII comments between them."""
     return [block[0].decode("ascii", "replace") for block in _CERTIFICATE.finditer(pem)]
 
 
 def contexts(tls: Tls) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """What the standard library needs to accept connections, and to make them.
+    """Return the SSL contexts for inbound and outbound member connections, in that order.
 
     Raises:
-        ConfigError: the certificate, the key or the authority cannot be used.
+        ConfigError: The certificate, the key or the CA cannot be used.
     """
     return build_context(tls, "member port"), build_context(tls, "connect")
 
@@ -190,14 +192,14 @@ def build_context(tls: Tls, purpose: Literal["connect", "member port", "client p
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An intermediate CA can be the trust anchor.
     if purpose != "connect":
-        context.num_tickets = 0  # they would be bytes that nobody asked for on an idle connection
+        context.num_tickets = 0  # Session tickets would look like unsolicited data on an idle connection.
     if purpose == "client port" and tls.client_ca is not None:
         _trust(context, "client_ca", tls.client_ca)
     if not tls.certificate:
         _trust(context, "ca", tls.ca)
         return context
     try:
-        with tempfile.TemporaryDirectory(prefix="pyraft-tls-") as home:  # only files are taken
+        with tempfile.TemporaryDirectory(prefix="pyraft-tls-") as home:  # load_cert_chain accepts only files.
             pem = Path(home) / "pem"
             pem.touch(mode=0o600)
             pem.write_bytes(tls.private_key + b"\n" + tls.certificate)
@@ -205,8 +207,8 @@ def build_context(tls: Tls, purpose: Literal["connect", "member port", "client p
         context.load_verify_locations(cadata="\n".join(certificates_in(tls.ca)))
     except (ssl.SSLError, ValueError) as error:
         raise ConfigError(
-            f"cannot use this tls: certificate and private_key do not belong together, or one of them or "
-            f"ca cannot be read ({error})"
+            "invalid tls settings: certificate and private_key do not match, or certificate, private_key "
+            f"or ca cannot be parsed ({error})"
         ) from error
     return context
 
@@ -215,11 +217,11 @@ def _trust(context: ssl.SSLContext, name: str, pem: bytes) -> None:
     try:
         context.load_verify_locations(cadata="\n".join(certificates_in(pem)))
     except (ssl.SSLError, ValueError, TypeError) as error:  # TypeError: the text is not ASCII.
-        raise ConfigError(f"tls: {name} holds no certificate that can be used ({error})") from error
+        raise ConfigError(f"tls: {name} contains no usable certificate ({error})") from error
 
 
 class Period(NamedTuple):
-    """When a certificate is valid; seconds since 1970."""
+    """The validity period of a certificate, in seconds since the Unix epoch."""
 
     begins: int
     ends: int
@@ -227,13 +229,13 @@ class Period(NamedTuple):
 
     @property
     def soon(self) -> int:
-        """So many seconds before the end it is time to see to it."""
+        """The number of seconds before expiry at which warnings start."""
         lasts = self.ends - self.begins
         return lasts // 4 if lasts <= _SHORT_LIVED_DAYS * _DAY else _SOON_DAYS * _DAY
 
 
 class Identity(NamedTuple):
-    """The DER-encoded fields that tell whose a certificate is and who signed it."""
+    """The DER-encoded fields that identify a certificate's subject and issuer."""
 
     issuer: bytes
     subject: bytes
@@ -241,10 +243,10 @@ class Identity(NamedTuple):
 
 
 class Certificates:
-    """Those of one transport.  Any thread.
+    """A thread-safe holder of TLS settings that reloads changed files and monitors certificate expiry.
 
     Attributes:
-        tls: in force now; replaced whole.
+        tls: The current settings, replaced atomically on reload.
     """
 
     def __init__(self, runtime: Runtime, tls: Tls, *, for_client: bool = False) -> None:
@@ -257,22 +259,22 @@ class Certificates:
         self._lock = runtime.lock()
         self._stamp = tls.stamp()
         self._looked_at = runtime.now()
-        self._unusable = ""  # why the newest files are not in force
+        self._unusable = ""  # Why the latest files could not be loaded.
         self._problems: tuple[str, ...] = ()
         self._judged_at = -inf
 
     def current(self) -> Tls:
-        """Those in force, after a look at the files.  May read them."""
+        """Return the current settings, reloading them first if the files have changed. May block on file I/O."""
         if self.tls.files is not None and self._runtime.now() - self._looked_at >= _LOOK_AGAIN:
             self._look()
         return self.tls
 
     def problems(self) -> Sequence[str]:
-        """What to see to.  Never blocks."""
+        """Return warnings about failed reloads and expiring certificates. Never blocks."""
         now = self._runtime.now()
         if self.tls.files is not None and now - self._looked_at >= _LOOK_EVERY:
-            self._looked_at = now  # before the thread runs: one is enough
-            with suppress(RuntimeError):  # no thread to be had now
+            self._looked_at = now  # Set before the thread runs, so that only one thread is started.
+            with suppress(RuntimeError):  # No thread is available; the next check retries.
                 self._runtime.spawn("pyraft-certificates", self._look)
         if now - self._judged_at >= _JUDGE_EVERY:
             self._judged_at = now
@@ -289,9 +291,9 @@ class Certificates:
             try:
                 new = self.tls.reloaded()
                 build_context(new, "client port")  # This context uses every file.
-            except (ConfigError, OSError) as error:  # perhaps one of them is still to come
-                self._stamp = ()  # look again: perhaps too many files were open
-                self._unusable = f"new certificates are not taken, and the old ones stay in force: {error}"
+            except (ConfigError, OSError) as error:  # An update of several files may be only partly done.
+                self._stamp = ()  # Force a retry: the error may be transient, such as too many open files.
+                self._unusable = f"failed to load the new certificates; the old ones remain in use: {error}"
             else:
                 self.tls, self._unusable = new, ""
             self._judged_at = -inf
@@ -300,11 +302,13 @@ class Certificates:
         if self._unusable:
             yield self._unusable
         today = self._runtime.wall_time_ns() // 1_000_000_000
-        names = ("the certificate", "the authority's certificate")
+        names = ("the certificate", "the CA certificate")
         files = self.tls.files
         for name, path, pem, pick in (
-            (names[0], files and files[0], self.tls.certificate, min),  # all of a chain are needed
-            (names[1], files and files[2], self.tls.ca, max),  # an old one may stand beside its successor
+            # Every certificate in a chain must be valid.
+            (names[0], files and files[0], self.tls.certificate, min),
+            # An old CA may be listed next to its successor.
+            (names[1], files and files[2], self.tls.ca, max),
             ("the client CA certificate", self.tls.client_ca_file, self.tls.client_ca or b"", max),
         ):
             periods = list(_periods(pem))
@@ -316,29 +320,27 @@ class Certificates:
                 continue
             where = f" in {path}" if path else ""
             soon = f"in {left // _DAY} days" if left >= 2 * _DAY else f"in {left // _HOUR} hours"
-            when = f"ends on {period.last_day}, {soon}" if left > 0 else f"ended on {period.last_day}"
+            when = f"expires on {period.last_day}, {soon}" if left > 0 else f"expired on {period.last_day}"
             advice = (
-                "put a new one there, which is taken without a restart"
+                "Replace the file; it is reloaded without a restart"
                 if path
-                else "renew it, and start again"
+                else "Renew it and restart the server"
             )
-            effect = "no server lets this one in" if name in names else "its clients are rejected"
-            yield f"{name}{where} {when}, and then {effect}: {advice}"
+            effect = "peers reject this server" if name in names else "its clients are rejected"
+            yield f"{name}{where} {when}; after expiry, {effect}. {advice}"
 
 
 def _periods(pem: bytes) -> Iterator[Period]:
     for block in certificates_in(pem):
-        with suppress(ValueError, IndexError):  # whoever uses it will say what is wrong with it
+        with suppress(ValueError, IndexError):  # A malformed certificate is reported when it is used.
             yield period_of(ssl.PEM_cert_to_DER_cert(block))
 
 
 def period_of(der: bytes) -> Period:
-    """When the certificate ``der`` is valid.
+    """Return the validity period of the DER-encoded certificate ``der`` (RFC 5280, 4.1).
 
     Raises:
-        ValueError, IndexError: it is none.
-
-    Source: RFC 5280, 4.1.
+        ValueError, IndexError: ``der`` is not a well-formed certificate.
     """
     _, _, _, validity, *_ = _fields(der)
     _, at, _ = _element(validity, 0)
@@ -362,7 +364,7 @@ def _fields(der: bytes) -> Iterator[bytes]:
     _, at, _ = _element(der, 0)  # Certificate
     _, at, _ = _element(der, at)  # TBSCertificate
     tag, _, end = _element(der, at)
-    if tag == 0xA0:  # version; older ones have none
+    if tag == 0xA0:  # The version field, which v1 certificates omit.
         at = end
     for _ in range(6):
         _, _, end = _element(der, at)
@@ -371,7 +373,7 @@ def _fields(der: bytes) -> Iterator[bytes]:
 
 
 def _element(der: bytes, at: int) -> tuple[int, int, int]:
-    """Tag, and where the content begins and ends."""
+    """Return the tag of the DER element at offset ``at`` and the start and end offsets of its content."""
     tag, length, begin = der[at], der[at + 1], at + 2
     if length & 0x80:
         begin += length & 0x7F
@@ -382,7 +384,7 @@ def _element(der: bytes, at: int) -> tuple[int, int, int]:
 def _time(der: bytes, at: int) -> tuple[int, str, int]:
     tag, begin, end = _element(der, at)
     text = der[begin:end].decode("ascii")
-    if tag == 0x17:  # UTCTime has two digits of the year
+    if tag == 0x17:  # UTCTime has a two-digit year.
         text = ("19" if text[:2] >= "50" else "20") + text
     year = int(text[:4])
     month, day, hour, minute, second = (int(text[place : place + 2]) for place in range(4, 14, 2))

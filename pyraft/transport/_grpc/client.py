@@ -1,4 +1,4 @@
-"""Raft over gRPC, the side that calls: the connections to one peer, pipelines, and snapshots on their way out."""
+"""The client side of the gRPC transport: connections to a peer, pipelines and snapshot uploads."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from .codec import INSTALL_SNAPSHOT, PIPELINE, Method, decode_install_snapshot_r
 
 _PING = "/grpc.health.v1.Health/Check"
 TAKES_EARLY_ANSWER = ("pyraft-takes-early-answer", "1")
-"""Metadata of a sender that hears an answer before its last byte.  Go's does not, until it has sent all."""
+"""Metadata by which a snapshot sender announces that it can read a response before it has sent the last byte.
+
+Go senders cannot.
+"""
 
 
 class _Owner(Protocol):
@@ -37,7 +40,7 @@ class _Owner(Protocol):
 
 
 class _Connection:
-    """A channel, and its calls by path: to make one costs more than to use it."""
+    """A channel with a cache of its RPC stubs, which cost more to create than to call."""
 
     def __init__(self, channel: grpc.Channel) -> None:
         self.channel = channel
@@ -51,7 +54,7 @@ class _Connection:
 
 
 class Peer:
-    """The connections to one address."""
+    """The control and bulk connections to one address."""
 
     def __init__(self, address: str, new_channel: Callable[[str], grpc.Channel]) -> None:
         self.address = address
@@ -62,8 +65,8 @@ class Peer:
         self._new_channel = new_channel
         self._control = _Connection(new_channel(address))
         self._bulk = _Connection(new_channel(address))
-        self._pinged: Any = None  # kept: who forgets a call cancels it
-        self.tls: Tls | None = None  # with which they were made
+        self._pinged: Any = None  # Keep a reference: gRPC cancels an RPC whose future is garbage collected.
+        self.tls: Tls | None = None  # The settings that the channels were created with.
         self._old: list[grpc.Channel] = []
 
     @property
@@ -72,21 +75,21 @@ class Peer:
 
     @property
     def is_uploading(self) -> bool:
-        """Whether a snapshot is on its way."""
+        """Whether a snapshot upload is in flight."""
         return any(isinstance(stream, Upload) for stream in list(self.streams))
 
     def unary(self, method: Method, bulk: bool) -> Any:
         return (self._bulk if bulk else self._control).unary(method.path)
 
     def renew(self) -> None:
-        """Make new connections for what comes, with new certificates; what is under way goes on where it is."""
+        """Open new channels with the current certificates. RPCs in flight continue on the previous channels."""
         old, self._old = self._old, [self._control.channel, self._bulk.channel]
         self._control, self._bulk = (_Connection(self._new_channel(self.address)) for _ in range(2))
         for channel in old:
             channel.close()
 
     def renew_control(self) -> None:
-        """Fail the small calls that are open, and make the next ones through another connection."""
+        """Replace the control connection, failing the RPCs that are in flight on it."""
         old, self._control = self._control, _Connection(self._new_channel(self.address))
         old.channel.close()
 
@@ -99,16 +102,16 @@ class Peer:
         return call.future(messages, metadata=(TAKES_EARLY_ANSWER,))
 
     def ping(self) -> None:
-        """Send something for which the other machine owes an acknowledgement; whatever it answers will do.
+        """Send an RPC on the bulk connection to force a TCP acknowledgment. The response is ignored.
 
-        A connection on which nothing is on its way looks well for ever.
+        A dead connection is never detected while no data is in flight on it.
         """
         call: Any = self._bulk.unary(_PING)
-        with suppress(ValueError):  # the channel has been closed
+        with suppress(ValueError):  # The channel is closed.
             self._pinged = call.future(b"", timeout=DEAD_SECONDS)
 
     def close(self) -> None:
-        """Fail the calls and streams that are open."""
+        """Close all channels, failing the RPCs and streams in flight."""
         for stream in list(self.streams):
             stream._stop_sending()
         for channel in (self._control.channel, self._bulk.channel, *self._old):
@@ -138,7 +141,7 @@ class GrpcPipeline(AppendPipeline):
         self._closed = False
         self._failure: TransportError | None = None
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()
-        # None ends the iterator and with it grpc's thread, which would wait for ever otherwise.
+        # The None sentinel ends the iterator. Without it, gRPC's sender thread would block forever.
         self._call = connections.stream(iter(self._outbox.get, None), self._received)
         self.task: Task | None = None
         connections.streams.add(self)
@@ -148,7 +151,7 @@ class GrpcPipeline(AppendPipeline):
 
     def send(self, request: AppendEntriesRequest) -> None:
         if self._ended or self._closed:
-            raise TransportError(f"{self._what}: it is {'closed' if self._closed else 'broken'}")
+            raise TransportError(f"{self._what}: the pipeline is {'closed' if self._closed else 'broken'}")
         self._outbox.put(self._transport.bytes_of(request, PIPELINE.encode_request))
 
     def close(self) -> None:
@@ -161,7 +164,7 @@ class GrpcPipeline(AppendPipeline):
         self._outbox.put(None)
 
     def _received(self, data: bytes) -> bytes | None:
-        """A reply has arrived; on grpc's polling thread, in order."""
+        """Decode a response and pass it to ``on_reply``. Called in order on gRPC's polling thread."""
         if self._closed:
             return data
         try:
@@ -169,20 +172,20 @@ class GrpcPipeline(AppendPipeline):
             assert isinstance(response, AppendEntriesResponse)
         except TransportError as error:
             self._failure = error
-            return None  # ends the call
+            return None  # Returning None from a deserializer fails the RPC.
         self._connections.misses = 0
         self._on_reply(response)
         return data
 
     def _read(self) -> None:
-        """Begin one read after the other; they end in _received()."""
+        """Keep requesting responses until the stream ends. ``_received`` handles each of them."""
         try:
             for _ in self._call:
                 pass
-            error: RaftError = TransportError(f"{self._what}: the other side ended it")
+            error: RaftError = TransportError(f"{self._what}: the peer closed the stream")
         except grpc.RpcError as cause:
             if self._failure is not None:
-                error = TransportError(f"{self._what}: the answer is {self._failure}")
+                error = TransportError(f"{self._what}: invalid response: {self._failure}")
             else:
                 error = self._transport._explain(self._what, cause)
             error.__cause__ = cause
@@ -195,9 +198,9 @@ class GrpcPipeline(AppendPipeline):
 
 
 class Upload:
-    """A snapshot on its way to a peer."""
+    """A snapshot upload to a peer."""
 
-    task: Task | None = None  # grpc's threads only
+    task: Task | None = None  # An upload uses only gRPC's threads.
 
     def __init__(self, transport: _Owner, connections: Peer, first: bytes, sender: SnapshotSender) -> None:
         self._transport = transport
@@ -214,7 +217,8 @@ class Upload:
                 lambda data: self._outbox.put(encode_snapshot_chunk(data)), self._stop_sending
             )
         finally:
-            self._call.cancel()  # first, so that what ends too early does not look as if it were all
+            # Cancel before ending the request iterator, so that a truncated stream does not look complete.
+            self._call.cancel()
             self._stop_sending()
             self._connections.streams.discard(self)
 
@@ -222,7 +226,9 @@ class Upload:
         self._outbox.put(None)
 
     def _messages(self, first: bytes) -> Iterator[bytes]:
-        """What grpc's sending thread asks for, once the connection has taken the one before."""
+        """Yield the messages to gRPC's sender thread, which requests the next one once the previous one is
+        written.
+        """
         message: bytes | None = first
         while message is not None:
             yield message
@@ -230,18 +236,18 @@ class Upload:
             message = self._outbox.get()
 
     def _done(self, call: Any) -> None:
-        """It has ended; on grpc's polling thread."""
+        """Pass the outcome of the RPC to the sender. Called on gRPC's polling thread."""
         what = self._sender.what
         try:
             response = decode_install_snapshot_response(call.result())
         except grpc.FutureCancelledError:
-            return  # by run(), which knows why
+            return  # Canceled by run(), which reports the reason.
         except grpc.RpcError as cause:
             error = self._transport._explain(what, cause)
             error.__cause__ = cause
             self._sender.finish(error)
         except TransportError as error:
-            self._sender.fail(f"the answer is {error}")
+            self._sender.fail(f"invalid response: {error}")
         else:
             self._connections.misses = 0
             self._sender.finish(response)

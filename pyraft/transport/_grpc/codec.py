@@ -1,9 +1,7 @@
-"""Protobuf bytes <-> messages, as github.com/Jille/raft-grpc-transport writes them.
+"""Protobuf encoding of the Raft RPCs, compatible with github.com/Jille/raft-grpc-transport.
 
-The table of all calls, and the small messages; wire_entries.py and wire_snapshots.py have the large ones.  Only
-they import generated code.
-
-Snapshots as protobuf: what is said of one, its pieces, and the answer.
+This module has the table of RPC methods and the codecs for all messages except AppendEntries, which is in
+``entries``. Only these two modules import the generated ``raft_transport_pb2``.
 """
 
 from __future__ import annotations
@@ -53,15 +51,15 @@ from .entries import (
 )
 
 _LARGEST_SNAPSHOT_BYTES = 2**60
-"""An exbibyte: no disk holds that, so whoever announces more is mistaken."""
+"""One exbibyte. No disk is that large, so a larger size indicates a corrupt request."""
 _NEWEST_SNAPSHOT_VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """One call: the path it has on the wire, and its codecs.
+    """The name and codecs of one RPC method.
 
-    Decoders raise TransportError for bytes that are not the message, and nothing else.
+    The decoders raise ``TransportError`` for invalid input, and no other exception.
     """
 
     service: str
@@ -77,11 +75,11 @@ class Method:
 
     @property
     def is_ours(self) -> bool:
-        """True for those that Go does not know."""
+        """Whether this method is a pyraft extension that Go servers do not implement."""
         return self.service == _OURS
 
 
-# ── votes ──
+# ── Votes ──
 
 
 def _encode_vote_request(request: RequestVoteRequest) -> bytes:
@@ -147,7 +145,7 @@ def _decode_pre_vote_response(data: bytes) -> RequestPreVoteResponse:
     return RequestPreVoteResponse(header_of(message), message.term, message.granted)
 
 
-# ── the rest ──
+# ── Other unary RPCs ──
 
 
 def _encode_header_only(message: TimeoutNowResponse | ReadIndexRequest) -> bytes:
@@ -209,7 +207,7 @@ def _decode_members(data: bytes) -> Configuration:
     try:
         return decode_configuration(data) if data else Configuration()
     except CorruptStoreError as error:
-        raise TransportError(f"a configuration that cannot be read: {error}") from error
+        raise TransportError(f"failed to decode configuration: {error}") from error
 
 
 def _decode_read_index_request(data: bytes) -> ReadIndexRequest:
@@ -250,7 +248,7 @@ def _decode_ask_response(data: bytes) -> AskResponse:
 
 
 INSTALL_SNAPSHOT = "InstallSnapshot"
-"""The name of the call, in the service of Go's."""
+"""The name of the snapshot method in the ``RaftTransport`` service."""
 
 
 _RAFT, _OURS = "RaftTransport", "PyRaft"
@@ -263,7 +261,7 @@ PIPELINE = Method(
     encode_append_entries_response,
     decode_append_entries_response,
 )
-"""A stream in both directions, answered in order."""
+"""The bidirectional AppendEntries stream, whose responses arrive in request order."""
 
 METHODS: dict[type[Request], Method] = {
     AppendEntriesRequest: Method(
@@ -323,14 +321,14 @@ METHODS: dict[type[Request], Method] = {
         _decode_ask_response,
     ),
 }
-"""The calls with one request and one response, by the type of the request."""
+"""The unary methods, by request type."""
 
 
 def encode_install_snapshot(request: InstallSnapshotRequest) -> bytes:
-    """The first message of the stream.
+    """Encode the first message of a snapshot stream.
 
     Raises:
-        TransportError: no snapshot can have that size.
+        TransportError: The snapshot size is out of range.
     """
     check_size(request.size)
     with_configuration = request.snapshot_version > 0
@@ -350,19 +348,20 @@ def encode_install_snapshot(request: InstallSnapshotRequest) -> bytes:
 
 
 def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]:
-    """The first message of the stream: the request, and the snapshot's first bytes (may be none).
+    """Decode the first message of a snapshot stream into the request and the initial data, which may be
+    empty.
 
     Raises:
-        TransportError: the bytes are not the message, or announce what cannot be.
+        TransportError: The message is malformed, or its size, version or configuration is invalid.
     """
     message = parse(pb.InstallSnapshotRequest, data)
     check_size(message.size)
     if not 0 <= message.snapshot_version <= _NEWEST_SNAPSHOT_VERSION:
         raise TransportError(
-            f"a snapshot of the unknown version {message.snapshot_version}: "
-            f"the sender runs a newer version; update this server"
+            f"unknown snapshot version {message.snapshot_version}: the sender runs a newer version; upgrade "
+            "this server"
         )
-    # Version 0 is older than configurations: whoever is in it votes, as of the snapshot's index.
+    # Version 0 predates configurations: every listed peer is a voter as of the snapshot's index.
     has_configuration = message.snapshot_version > 0
     try:
         configuration = (
@@ -386,15 +385,15 @@ def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]
 
 
 def encode_snapshot_chunk(data: bytes) -> bytes:
-    """A later message of the stream."""
+    """Encode a data message of a snapshot stream."""
     return b"\x52" + uvarint(len(data)) + data
 
 
 def decode_snapshot_chunk(data: bytes) -> bytes:
-    """What a later message of the stream carries.
+    """Return the payload of a data message of a snapshot stream.
 
     Raises:
-        TransportError: the bytes are not the message.
+        TransportError: The message is malformed.
     """
     chunk: bytes = parse(pb.InstallSnapshotRequest, data).data
     return chunk
@@ -410,11 +409,11 @@ def encode_install_snapshot_response(response: InstallSnapshotResponse) -> bytes
 
 
 def decode_install_snapshot_response(data: bytes) -> InstallSnapshotResponse:
-    """Raises TransportError: the bytes are not the message."""
+    """Decode the response to a snapshot, raising ``TransportError`` if it is malformed."""
     message = parse(pb.InstallSnapshotResponse, data)
     return InstallSnapshotResponse(header_of(message), message.term, message.success, message.foreign)
 
 
 def check_size(size: int) -> None:
     if not 0 <= size <= _LARGEST_SNAPSHOT_BYTES:
-        raise TransportError(f"a snapshot of {size} bytes cannot be: this request is damaged")
+        raise TransportError(f"invalid snapshot size: {size} bytes")

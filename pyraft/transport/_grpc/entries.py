@@ -1,11 +1,8 @@
-"""AppendEntries as protobuf, which is the bulk of all traffic.
+"""Protobuf encoding of AppendEntries, which makes up most of the traffic, and of the common RPC header.
 
-Entries have been encoded already, by the leader that appended them.  So a request is put
-together from bytes: its own fields around the joined entries.  The receiver parses it
-twice: once for the fields, once with a twin message in which entries are plain bytes,
-because those are what it stores.
-
-The fields that every message of the gRPC transport has.
+The leader encodes each entry once, when it appends the entry, so a request is assembled by concatenating its
+own fields with the already encoded entries. The receiver parses a request twice: once for its fields, and
+once as ``RawEntries``, which yields the entries as the raw bytes that the log store writes.
 """
 
 from __future__ import annotations
@@ -23,12 +20,12 @@ from ...messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
 from .. import raft_transport_pb2 as pb
 
 _LEAST_ENTRY_BYTES = 6
-"""An entry with an index and a term takes that much of a message at least."""
+"""The minimum encoded size of an entry that has an index and a term."""
 _FREE_ENTRIES = 256
 _LOG_TYPES = {int(member): member for member in LogType}
 
 _LONGEST_NAMES = 4096
-"""Bytes of a server's id and address together."""
+"""The maximum combined size in bytes of a server's ID and address."""
 
 
 @lru_cache(maxsize=4096)
@@ -71,7 +68,7 @@ def decode_append_entries(data: bytes) -> AppendEntriesRequest:
             ]
         except KeyError as unknown:
             raise TransportError(
-                f"an entry of the unknown type {unknown}: the sender runs a newer version; update this server"
+                f"unknown entry type {unknown}: the sender runs a newer version; upgrade this server"
             ) from unknown
     return AppendEntriesRequest(
         header_of(message, message.leader),
@@ -86,10 +83,15 @@ def decode_append_entries(data: bytes) -> AppendEntriesRequest:
 
 
 def _raw_entries(data: bytes) -> Sequence[bytes]:
-    """The entries as they came.  Counted before they are read: an empty one takes two bytes there, and 150 here."""
+    """Return the encoded entries of a request, after checking that their number is plausible.
+
+    An empty entry takes 2 bytes on the wire but 150 in memory, so a corrupt request could exhaust memory.
+    """
     entries: Sequence[bytes] = parse(pb.RawEntries, data, "AppendEntriesRequest").entries
     if (len(entries) - _FREE_ENTRIES) * _LEAST_ENTRY_BYTES > len(data):
-        raise TransportError(f"{len(entries)} entries in {len(data)} bytes: this request is damaged")
+        raise TransportError(
+            f"too many entries for the message size: {len(entries)} entries in {len(data)} bytes"
+        )
     return entries
 
 
@@ -135,7 +137,7 @@ def decode_append_entries_response(data: bytes) -> AppendEntriesResponse:
 
 @lru_cache(maxsize=256)
 def header_field(header: RpcHeader) -> bytes:
-    # Field 1 is written even if it is empty: a Go server that misses it panics.
+    # Always write field 1, even if it is empty: a Go server panics if the header is missing.
     encoded = header_message(header).SerializeToString()
     return b"\x0a" + uvarint(len(encoded)) + encoded
 
@@ -147,19 +149,23 @@ def header_message(header: RpcHeader) -> pb.RPCHeader:
 
 
 def header_of(message: Any, sender: bytes = b"") -> RpcHeader:
-    """Who sent ``message``; older servers name only an address, some only in a field of its own."""
+    """Return the header of ``message``.
+
+    Older servers send no ID, and some send their address only in a separate field, passed as ``sender``.
+    """
     header = message.rpc_header
     return _header_values(header.id, header.addr or sender, header.protocol_version)
 
 
 @lru_cache(maxsize=256)
 def _header_values(id_: bytes, addr: bytes, protocol_version: int) -> RpcHeader:
-    if len(id_) + len(addr) > _LONGEST_NAMES:  # they are kept, and a peer could send others each time
-        raise TransportError(f"the sender's id and address have {len(id_) + len(addr)} bytes")
+    # Headers are cached, and a peer could send a new one each time.
+    if len(id_) + len(addr) > _LONGEST_NAMES:
+        raise TransportError(f"the sender's ID and address are too long: {len(id_) + len(addr)} bytes")
     try:
         return RpcHeader((id_ or addr).decode(), addr.decode(), protocol_version)
     except UnicodeDecodeError as error:
-        raise TransportError(f"the sender's id or address is not UTF-8: {error}") from error
+        raise TransportError(f"the sender's ID or address is not UTF-8: {error}") from error
 
 
 def parse(kind: Any, data: bytes, name: str = "") -> Any:
@@ -167,7 +173,7 @@ def parse(kind: Any, data: bytes, name: str = "") -> Any:
         return kind.FromString(data)
     except DecodeError as error:
         name = name or kind.DESCRIPTOR.name
-        raise TransportError(f"{len(data)} bytes that are no {name}: {error}") from error
+        raise TransportError(f"failed to parse {len(data)} bytes as {name}: {error}") from error
 
 
 LINEAGE = uvarint(1001 << 3 | 2)

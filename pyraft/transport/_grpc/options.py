@@ -1,7 +1,4 @@
-"""How gRPC is told what we need of it: keepalive, sizes, certificates.
-
-Keeps the lines of gRPC's core off standard error: where all is well, a peer that stops is ``Got goaway``.
-"""
+"""gRPC configuration: credentials, channel and server options, and the log level of the gRPC core."""
 
 from __future__ import annotations
 
@@ -17,7 +14,10 @@ from ..network import UNUSED_SECONDS
 from ..tls import Certificates, Tls, contexts
 
 _CONNECT_SECONDS = 1.5
-"""So long one attempt to connect may take: three round trips with TLS.  Not longer than the silence above."""
+"""The timeout of a connection attempt, which takes three round trips with TLS.
+
+It must not exceed ``_RECONNECT_AFTER_SECONDS`` in ``grpc_transport``.
+"""
 _RARE_PINGS_MS = 2 * 60 * 60 * 1000
 
 _LEVEL = "GRPC_VERBOSITY"
@@ -25,13 +25,13 @@ _OF_USERS = (_LEVEL, "GRPC_TRACE")
 
 
 def server_credentials(certificates: Certificates) -> grpc.ServerCredentials:
-    """For connections that come in; each is shown the certificates that are in force when it comes."""
+    """Return server credentials that present the current certificate to each new connection."""
     tls = certificates.tls
     if tls.files is None:
         return grpc.ssl_server_credentials(
             [(tls.private_key, tls.certificate)], root_certificates=tls.ca, require_client_auth=True
         )
-    contexts(tls)  # or nobody would hear what is wrong with them
+    contexts(tls)  # Validate now; gRPC would not report invalid dynamic credentials.
     shown = tls
 
     def renewed() -> Any:
@@ -56,7 +56,8 @@ _Options = list[tuple[str, int]]
 
 def server_options(max_message_bytes: int) -> _Options:
     return [
-        ("grpc.so_reuseport", 0),  # else a second server on the port is no error, and gets half the calls
+        # With SO_REUSEPORT, a second server could bind the same port and receive half of the RPCs.
+        ("grpc.so_reuseport", 0),
         ("grpc.max_send_message_length", max_message_bytes),
         ("grpc.max_receive_message_length", max_message_bytes),
         ("grpc.keepalive_permit_without_calls", 1),
@@ -67,19 +68,22 @@ def server_options(max_message_bytes: int) -> _Options:
 
 def channel_options(max_message_bytes: int, keepalive: float | None) -> _Options:
     options = [
-        ("grpc.use_local_subchannel_pool", 1),  # or the two connections to a peer would be one
+        # Otherwise both channels to a peer would share one connection.
+        ("grpc.use_local_subchannel_pool", 1),
         ("grpc.enable_http_proxy", 0),
         ("grpc.max_send_message_length", max_message_bytes),
         ("grpc.max_receive_message_length", max_message_bytes),
         ("grpc.initial_reconnect_backoff_ms", 100),
-        ("grpc.min_reconnect_backoff_ms", int(_CONNECT_SECONDS * 1000)),  # no pause, whatever its name
+        # Despite its name, this option is the connect timeout.
+        ("grpc.min_reconnect_backoff_ms", int(_CONNECT_SECONDS * 1000)),
         ("grpc.max_reconnect_backoff_ms", 500),
-        ("grpc.client_idle_timeout_ms", int(UNUSED_SECONDS * 1000)),  # or it looks for ever for who has gone
-        ("grpc.dns_min_time_between_resolutions_ms", 500),  # a restarted peer may have another IP
+        # Otherwise gRPC keeps reconnecting to a removed peer forever.
+        ("grpc.client_idle_timeout_ms", int(UNUSED_SECONDS * 1000)),
+        ("grpc.dns_min_time_between_resolutions_ms", 500),  # A restarted peer may have a new IP address.
     ]
     if keepalive is None:
-        # How grpc is told to hand DEAD_SECONDS to the operating system, as TCP_USER_TIMEOUT: Linux then gives
-        # a connection up whose bytes nobody acknowledges.  Pings as rare as this are nobody's business.
+        # These options make gRPC set TCP_USER_TIMEOUT to DEAD_SECONDS, so that Linux drops a connection whose
+        # data is not acknowledged. The pings themselves are too rare for any server to object.
         options += [
             ("grpc.keepalive_time_ms", _RARE_PINGS_MS),
             ("grpc.keepalive_timeout_ms", int(DEAD_SECONDS * 1000)),
@@ -98,10 +102,12 @@ def channel_options(max_message_bytes: int, keepalive: float | None) -> _Options
 
 @contextmanager
 def quiet_core() -> Iterator[None]:
-    """Let gRPC's core be silent if its first use is in this block, unless the environment speaks of its log.
+    """Silence the gRPC core if it is initialized in this block, unless the environment configures its
+    logging.
 
-    It reads the variable then, and only then; so the variable is taken back, and child processes do not inherit it.
-    What goes wrong is in the errors of the calls all the same.
+    The core writes to standard error even in normal operation, for example ``Got goaway`` when a peer stops.
+    Real failures are still reported through RPC errors. The core reads GRPC_VERBOSITY only during
+    initialization, so the variable is removed afterward and child processes do not inherit it.
     """
     if any(name in os.environ for name in _OF_USERS):
         yield

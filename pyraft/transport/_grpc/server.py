@@ -1,4 +1,4 @@
-"""Raft over gRPC, the side that is called: requests, streams and snapshots that come in."""
+"""The server side of the gRPC transport: the state of inbound requests, pipelines and snapshots."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from .codec import decode_snapshot_chunk
 
 _MAX_UNANSWERED = 64
 _MAX_UNANSWERED_BYTES = 16 * 1024 * 1024
-"""An inbound stream is not read further while that much of it waits for the handler."""
+"""Reading from an inbound stream pauses while this many bytes of its requests await responses."""
 _DRAIN_BYTES = 1024 * 1024
 
 CallerFilter = Callable[[Sequence[str], bytes], str | None]
-"""Takes the names in a caller's certificate and its PEM; returns the reason to reject the caller, or None."""
+"""A function that takes a caller's certificate names and PEM, and returns a reason to reject it, or None."""
 
 
 class Pending:
-    """A request that the handler has and whose answer a stream waits for, in order."""
+    """A request that has been passed to the handler and whose response has not been sent yet."""
 
     __slots__ = ("answer", "context", "sender", "size_bytes", "stream")
 
@@ -42,17 +42,18 @@ class Pending:
     def respond(self, answer: Response | RaftError) -> None:
         if self.answer is None:
             self.answer = answer
-            # Answer first, look second; take() does it the other way round, so one of the two sees both.
+            # This method sets the response and then reads `stream`; InboundStream.enqueue() sets `stream` and
+            # then reads the response. Whichever runs second sees both and flushes.
             if self.stream is not None:
                 self.stream.flush()
 
     def is_abandoned(self) -> bool:
-        # The handler may have the request before grpc has told us of its context.
+        # The handler may receive the request before gRPC provides its context.
         return self.context is not None and not self.context.is_active()
 
 
 class PendingCall(Pending):
-    """A request whose answer a worker waits for."""
+    """A unary request whose response a worker is waiting for."""
 
     __slots__ = ("answered",)
 
@@ -67,7 +68,7 @@ class PendingCall(Pending):
 
 
 class InboundStream:
-    """Requests of one stream that wait for answers, and answers that wait to be sent."""
+    """The state of an inbound pipeline: requests awaiting responses, and responses waiting to be sent."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.answers: SimpleQueue[Response | RaftError | None] = SimpleQueue()
@@ -81,7 +82,7 @@ class InboundStream:
         self._ended = False
 
     def take(self, pending: Pending) -> bool:
-        """Put ``pending`` in line, and wait while the line is too long; False: the stream has ended."""
+        """Queue ``pending`` and block while the queue is full. Return False if the stream has ended."""
         with self._lock:
             self._unanswered.append(pending)
             self._unanswered_bytes += pending.size_bytes
@@ -97,7 +98,7 @@ class InboundStream:
         return not self._ended
 
     def flush(self) -> None:
-        """Release the answers that have no unanswered request before them."""
+        """Release the responses that are ready, in request order, up to the first request without a response."""
         with self._lock:
             while self._unanswered:
                 answer = self._unanswered[0].answer
@@ -120,7 +121,7 @@ class InboundStream:
         self.end()
 
     def end(self) -> None:
-        """Wake everybody who waits in this stream, so that they leave it."""
+        """End the stream and wake all threads that are blocked on it."""
         self._ended = True
         self.answers.put(None)
         self._room.set()
@@ -130,7 +131,7 @@ class InboundStream:
 
 
 class InboundSnapshot:
-    """A snapshot that comes in: one worker reads the connection, another is the handler's."""
+    """An inbound snapshot. One worker reads from the connection while another runs the handler."""
 
     def __init__(self, runtime: Runtime, context: grpc.ServicerContext) -> None:
         self._runtime = runtime
@@ -139,7 +140,7 @@ class InboundSnapshot:
         self._receiver: SnapshotReceiver | None = None
 
     def begin(self, size: int, data: bytes) -> SnapshotReceiver:
-        """What the handler reads: ``size`` bytes, of which ``data`` came with the first message."""
+        """Return the receiver for a snapshot of ``size`` bytes. ``data`` is the payload of the first message."""
         receiver = self._receiver = SnapshotReceiver(self._runtime, size, partial(self._room.put, True))
         for _ in range(CHUNKS_AHEAD):
             self._room.put(True)
@@ -148,7 +149,7 @@ class InboundSnapshot:
         return receiver
 
     def read(self, receiver: SnapshotReceiver, messages: Iterator[bytes]) -> None:
-        """Read the connection, as long as there is room."""
+        """Read chunks from the connection into ``receiver``, as flow control allows."""
         try:
             while self._room.take():
                 message = next(messages, None)
@@ -169,22 +170,24 @@ class InboundSnapshot:
         self._context.cancel()
 
     def end(self) -> None:
-        self.fail(TransportError("other senders need the room"))
+        self.fail(TransportError("too many inbound snapshots"))
 
-    def gone(self, reason: str = "the sender cancelled it, or the connection is gone") -> None:
-        """Nothing more will come."""
+    def gone(self, reason: str = "the sender canceled the transfer or the connection was lost") -> None:
+        """Fail the receiver with ``reason`` and stop reading."""
         if self._receiver is not None:
             self._receiver.fail(reason)
         self.stop_reading()
 
 
 def drain(receiver: SnapshotReceiver) -> None:
-    """Read what is left for the sake of a sender that hears no answer before."""
+    """Read and discard the rest of a snapshot, for a sender that reads the response only after sending all
+    data.
+    """
     try:
         while receiver.read(_DRAIN_BYTES):
             pass
     except TransportError:
-        pass  # what was left is not missed
+        pass  # The remaining data is not needed.
 
 
 def check_caller(caller_filter: CallerFilter | None, context: grpc.ServicerContext) -> None:
@@ -205,7 +208,7 @@ def takes_early_answer(context: grpc.ServicerContext) -> bool:
 
 
 def why_not_bound(host: str, port: int) -> str | None:
-    """Why that address cannot be bound, in the operating system's words; None if it can."""
+    """Try to bind the address, and return the operating system's error message, or None on success."""
     try:
         for family, kind, protocol, _, address in socket.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE

@@ -1,7 +1,4 @@
-"""Raft over TCP, the side that calls: idle connections, pipelines, and snapshots on their way out.
-
-Where the server behind a name is: name servers are asked on threads that nobody waits for.
-"""
+"""The client side of the TCP transport: connection pools, pipelines, snapshot uploads and DNS lookups."""
 
 from __future__ import annotations
 
@@ -32,7 +29,7 @@ _log = logging.getLogger(__name__)
 FOR_EVER = 1e6
 _HUNG_UP_OFTEN = 2
 _STRANGER_SECONDS = 10.0
-"""So long a server that hung up on calls of pyraft's own, that often in a row, is not asked again."""
+"""How long to stop sending pyraft's extension RPCs to a peer that repeatedly closed the connection on them."""
 
 
 class _Owner(Protocol):
@@ -51,11 +48,11 @@ class _Owner(Protocol):
 
 
 class HungUpError(PossibleProtocolMismatchError):
-    """The peer closed the connection where an answer should have come."""
+    """The peer closed the connection instead of responding."""
 
 
 class NotConnectedError(Exception):
-    """There is no connection to the peer, because of ``why``."""
+    """Connecting to the peer failed with the error ``cause``, so nothing was sent."""
 
     def __init__(self, why: OSError) -> None:
         super().__init__(str(why))
@@ -63,7 +60,7 @@ class NotConnectedError(Exception):
 
 
 class _Client:
-    """A connection to a peer, and what is read from it."""
+    """An outbound connection and its message reader."""
 
     def __init__(self, runtime: Runtime, connection: Connection) -> None:
         self.connection = connection
@@ -77,22 +74,22 @@ class _Client:
             self.connection.send(data, deadline)
             is_there = self.reader.begin()
         except BlockingIOError as error:
-            raise TimeoutError("it takes no bytes") from error
+            raise TimeoutError("the peer is not accepting data") from error
         except (ConnectionResetError, BrokenPipeError, ConnectionAbortedError) as error:
-            raise HungUpError(f"the connection broke ({error})") from error
+            raise HungUpError(f"the connection was lost ({error})") from error
         if not is_there:
-            raise HungUpError("it closed the connection")
+            raise HungUpError("the peer closed the connection")
         return read_answer(self.reader, call)
 
     def _fill(self, in_message: bool) -> bytes:
         left = self._deadline - self._runtime.now()
         if left <= 0:
-            raise TimeoutError("no answer in time")
+            raise TimeoutError("timed out waiting for the response")
         return self.connection.receive(left)
 
 
 class Pool:
-    """The connections to one address: those in use, and those that wait for the next call."""
+    """The active and idle connections to one address."""
 
     def __init__(self, transport: _Owner, address: str) -> None:
         self._transport = transport
@@ -104,7 +101,9 @@ class Pool:
         self.used_at = 0.0
         self._used: set[Connection] = set()
         self._idle: list[_Client] = []
-        self._hung_up = [0, 0]  # on calls that every pyraft server knows, and on newer ones
+        # Both lists are indexed by Call.is_newer: 0 for extensions that all pyraft versions support, 1 for
+        # newer ones.
+        self._hung_up = [0, 0]
         self._stranger_until = [0.0, 0.0]
 
     @property
@@ -112,7 +111,9 @@ class Pool:
         return bool(self._used)
 
     def is_stranger_to(self, call: Call) -> bool:
-        """Whether it does not know ``call``, as far as we know, and it is too soon to ask again."""
+        """Return whether the peer recently appeared not to support ``call``, so that it is too early to
+        retry.
+        """
         now = self._runtime.now()
         return any(
             self._hung_up[kind] >= _HUNG_UP_OFTEN and now < self._stranger_until[kind]
@@ -120,24 +121,28 @@ class Pool:
         )
 
     def hung_up_on(self, call: Call) -> None:
-        """The peer does not seem to know ``call``; once may be chance, for it may just have ended."""
+        """Record that the peer closed the connection on ``call``.
+
+        A single occurrence does not mark the RPC as unsupported, because the peer may simply have stopped.
+        """
         if call.is_ours:
             self._hung_up[call.is_newer] += 1
             self._stranger_until[call.is_newer] = self._runtime.now() + _STRANGER_SECONDS
 
     def knows(self, call: Call) -> None:
-        """It is a pyraft server, one that has ``call``."""
+        """Record that the peer supports ``call``."""
         self._hung_up[call.is_newer] = 0
 
     def may_have_changed(self) -> None:
-        """It may be another server than before."""
+        """Forget which RPCs the peer supports, because it may have been replaced or upgraded."""
         self._hung_up = [0, 0]
 
     def take(self, deadline: float, anew: bool = False) -> _Client:
-        """A connection for one call.
+        """Return a connection for one RPC, reusing an idle connection unless ``fresh`` is set.
 
         Raises:
-            OSError: none can be made; TimeoutError: not by ``deadline``.
+            TimeoutError: No connection was established by ``deadline``.
+            OSError: Connecting failed.
         """
         while not anew:
             with self._lock:
@@ -148,7 +153,7 @@ class Pool:
             if client.connection.is_quiet:
                 return client
             self.give_back(client, False)
-            self.may_have_changed()  # it closed the connection, as if it had started again
+            self.may_have_changed()  # The peer closed the connection, so it may have restarted.
         connection = self.new()
         try:
             self.connect(connection, deadline)
@@ -158,7 +163,11 @@ class Pool:
         return _Client(self._runtime, connection)
 
     def give_back(self, client: _Client, is_whole: bool) -> None:
-        """It is free; it is kept for another call if one answer has come, and nothing else (``is_whole``)."""
+        """Return a connection to the pool, or close it.
+
+        Args:
+            reusable: Whether exactly one complete response was received, and no other data.
+        """
         with self._lock:
             self._used.discard(client.connection)
             keep = is_whole and not self._closed and len(self._idle) < self._transport._max_pool
@@ -168,13 +177,18 @@ class Pool:
             client.connection.close()
 
     def new(self, timeout: float = 0.0) -> Connection:
-        """A connection that is not made yet, and that ``close`` breaks; ``timeout``: of ``_connection``."""
+        """Create an unconnected connection that ``close`` will abort.
+
+        Args:
+            timeout: Seconds without progress after which sending fails. Never less than the transport's
+                timeout.
+        """
         transport = self._transport
         host = self._address.rpartition(":")[0].removeprefix("[").removesuffix("]")
         connection = transport._connection(peer_host=host, timeout=timeout)
         with self._lock:
             if self._closed:
-                raise ConnectionAbortedError("its connections were closed meanwhile")
+                raise ConnectionAbortedError("the connections to the peer were closed")
             self._used.add(connection)
         return connection
 
@@ -188,7 +202,7 @@ class Pool:
         connection.close()
 
     def close(self) -> None:
-        """Fail what is going on, and free the rest."""
+        """Abort the active connections and close the idle ones."""
         with self._lock:
             self._closed = True
             used, idle = list(self._used), self._idle
@@ -200,7 +214,7 @@ class Pool:
             client.connection.close()
 
     def join(self, timeout: float) -> None:
-        """Nothing to wait for: its threads are the transport's workers."""
+        """Do nothing: the pool's threads are the transport's workers, which the transport joins."""
 
 
 class TcpPipeline(AppendPipeline):
@@ -221,7 +235,7 @@ class TcpPipeline(AppendPipeline):
         self._lock = self._runtime.lock()
         self._ended = False
         self._closed = False
-        self._waiting: list[bytes] | None = []  # until there is a connection
+        self._waiting: list[bytes] | None = []  # Requests queued until the connection is established.
         self._sent_at: deque[float] = deque()
         self._heard_at = self._runtime.now()
         try:
@@ -231,7 +245,7 @@ class TcpPipeline(AppendPipeline):
 
     def send(self, request: AppendEntriesRequest) -> None:
         if self._ended or self._closed:
-            raise TransportError(f"{self._what}: it is {'closed' if self._closed else 'broken'}")
+            raise TransportError(f"{self._what}: the pipeline is {'closed' if self._closed else 'broken'}")
         data = self._transport.bytes_of(request, encode_request)
         self._sent_at.append(self._runtime.now())
         if self._waiting is not None:
@@ -246,19 +260,19 @@ class TcpPipeline(AppendPipeline):
         self._connection.abort()
 
     def run(self) -> None:
-        """Connect, then read the answers."""
+        """Connect, and then read responses until the pipeline fails or is closed."""
         transport = self._transport
         try:
             self._pool.connect(self._connection, self._runtime.now() + transport._timeout)
             self._open()
             reason = self._read()
         except OSError as error:
-            reason = f"it cannot be reached ({error})"
+            reason = f"the peer is unreachable ({error})"
         except TransportError as error:
-            reason = f"the answer is {error}"
+            reason = f"invalid response: {error}"
         except Exception as error:
-            _log.exception("%s: the receiver of its answers failed", self._what)
-            reason = f"the receiver of its answers failed: {error!r}"
+            _log.exception("%s: the response callback failed", self._what)
+            reason = f"the response callback failed: {error!r}"
         self._ended = True
         self._pool.drop(self._connection)
         if not self._closed:
@@ -268,23 +282,23 @@ class TcpPipeline(AppendPipeline):
         with self._lock:
             for data in self._waiting or ():
                 self._connection.put(data)
-            self._waiting = None  # last: what is sent from now on must not overtake these
+            self._waiting = None  # Clear this last, so that new requests cannot overtake the queued ones.
 
     def _read(self) -> str:
-        """Hand over one answer after the other; return why there are no more."""
+        """Pass each response to ``on_reply``, and return the reason why the stream ended."""
         reader = MessageReader(self._fill)
         while reader.begin():
             answer = read_answer(reader, APPEND_ENTRIES)
             if isinstance(answer, str):
-                return f"it answered: {answer}"
+                return f"the peer returned an error: {answer}"
             if not self._sent_at:
-                return "an answer that nobody asked for"
+                return "received a response without a matching request"
             self._sent_at.popleft()
             self._heard_at = self._runtime.now()
             if self._closed:
                 break
             self._on_reply(answer)
-        return "the other side ended it"
+        return "the peer closed the stream"
 
     def _fill(self, in_message: bool) -> bytes:
         timeout = self._transport._timeout
@@ -294,11 +308,11 @@ class TcpPipeline(AppendPipeline):
             except TimeoutError:
                 since = max(self._sent_at[0], self._heard_at) if self._sent_at else self._runtime.now()
                 if in_message or self._runtime.now() - since > timeout:
-                    raise TimeoutError(f"no answer within {timeout:g} s") from None
+                    raise TimeoutError(f"no response within {timeout:g} s") from None
 
 
 class Upload:
-    """A snapshot on its way to a peer: one thread writes it, another waits for the answer."""
+    """A snapshot upload to a peer. One thread writes the data while another waits for the response."""
 
     def __init__(
         self, transport: _Owner, pool: Pool, first: bytes, sender: SnapshotSender, timeout: float
@@ -311,7 +325,8 @@ class Upload:
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()
         self._sign_due_since: float | None = None
         try:
-            self._connection = pool.new(timeout)  # longer than for a call: a disk may stall there
+            # Longer than for other RPCs, because the peer's disk may stall.
+            self._connection = pool.new(timeout)
         except OSError as error:
             raise TransportError(f"{sender.what}: {transport._why_closed(str(error))}") from error
 
@@ -323,30 +338,34 @@ class Upload:
             self._outbox.put(None)
 
     def look(self) -> None:
-        """Find out if the connection is dead.  Several times a second, by the thread that runs."""
+        """Fail the upload if the connection is dead. Called several times per second by the thread in
+        ``run``.
+        """
         silent, now = self._connection.unanswered(), self._transport._runtime.now()
         if silent is None:
             self._sign_due_since = None
             return
         if self._sign_due_since is None:
-            self._sign_due_since = now  # the silence before was that of two who had nothing to say
+            self._sign_due_since = now  # Earlier silence does not count, because no acknowledgment was due.
         if min(silent, now - self._sign_due_since) >= DEAD_SECONDS:
-            self._fail(f"nothing came from the peer's machine for {DEAD_SECONDS:g} s: the connection is dead")
+            self._fail(
+                f"the connection is dead: no TCP acknowledgment from the peer's host for {DEAD_SECONDS:g} s"
+            )
 
     def write(self) -> None:
-        """Connect, then write what run() reads."""
+        """Connect, and then write the chunks that ``run`` reads from the source."""
         try:
             now = self._transport._runtime.now()
             self._pool.connect(self._connection, now + min(self._timeout, self._transport._timeout))
             self._connection.send(self._first)
             self._transport._submit(self._read)
         except (OSError, RaftError) as error:
-            self._fail(f"it cannot be reached ({error})")
+            self._fail(f"the peer is unreachable ({error})")
             self._pool.drop(self._connection)
             return
         for _ in range(CHUNKS_AHEAD):
             self._sender.make_room()
-        # What breaks the connection is told by the other thread, after the answer if there is one.
+        # The reader thread reports connection errors, after the peer's response if there is one.
         with suppress(OSError):
             for data in iter(self._outbox.get, None):
                 self._connection.send(data)
@@ -356,17 +375,17 @@ class Upload:
         reader = MessageReader(lambda _: self._connection.receive(FOR_EVER))
         try:
             if not reader.begin():
-                self._fail("the other side ended it")
+                self._fail("the peer closed the stream")
                 return
             answer = read_answer(reader, INSTALL_SNAPSHOT)
             if isinstance(answer, str):
-                self._fail(f"it answered: {answer}")
+                self._fail(f"the peer returned an error: {answer}")
             else:
                 self._sender.finish(answer)
         except OSError as error:
-            self._fail(f"the connection broke ({error})")
+            self._fail(f"the connection was lost ({error})")
         except TransportError as error:
-            self._fail(f"the answer is {error}")
+            self._fail(f"invalid response: {error}")
         finally:
             self._pool.drop(self._connection)
 
@@ -375,9 +394,10 @@ class Upload:
 
 
 class HostLookup:
-    """Looks up one address, once at a time for all who want to connect.
+    """A DNS resolver for one address. Concurrent callers share a single lookup.
 
-    A name server may take minutes, and asking it cannot be interrupted.
+    ``getaddrinfo`` can block for minutes and cannot be interrupted, so it runs on a thread that is never
+    joined.
     """
 
     def __init__(self, runtime: Runtime, address: str) -> None:
@@ -388,10 +408,11 @@ class HostLookup:
         self._under_way: Future[list[Any]] | None = None
 
     def find(self, deadline: float) -> list[Any]:
-        """What getaddrinfo says.
+        """Resolve the address and return the result of ``getaddrinfo``.
 
         Raises:
-            OSError: there is no such host, or it was closed; TimeoutError: no answer by ``deadline``.
+            TimeoutError: The lookup did not finish by ``deadline``.
+            OSError: The host cannot be resolved, or the resolver was closed.
         """
         try:
             host, port = split_address(self._address, "address")
@@ -405,12 +426,12 @@ class HostLookup:
         except CancelledError as error:
             raise ConnectionAbortedError("closed") from error
         except TimeoutError as error:
-            raise TimeoutError(f"no name server has said yet where {host!r} is") from error
-        except ValueError as error:  # no name that could be asked for
-            raise OSError(f"{host!r} is no host: {error}") from error
+            raise TimeoutError(f"DNS lookup of {host!r} timed out") from error
+        except ValueError as error:  # The name cannot be encoded for DNS.
+            raise OSError(f"invalid host name {host!r}: {error}") from error
 
     def close(self) -> None:
-        """Wake whoever waits for an answer; what is under way ends by itself."""
+        """Wake all waiting callers. A lookup in flight finishes in the background."""
         with self._lock:
             self._closed = True
             answer = self._under_way
@@ -425,7 +446,7 @@ class HostLookup:
                 answer: Future[list[Any]] = Future()
                 try:
                     self._runtime.spawn(f"pyraft-lookup-{host}", partial(self._look_up, answer, host, port))
-                except RuntimeError as error:  # the system has no thread left
+                except RuntimeError as error:  # The process cannot start another thread.
                     raise OSError(str(error)) from error
                 self._under_way = answer
             return self._under_way
@@ -437,5 +458,5 @@ class HostLookup:
             finish = partial(answer.set_exception, error)
         with self._lock:
             self._under_way = None
-        with suppress(InvalidStateError):  # closed meanwhile
+        with suppress(InvalidStateError):  # The future was canceled by close().
             finish()

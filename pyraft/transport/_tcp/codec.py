@@ -1,15 +1,15 @@
-"""The bytes of hashicorp/raft's NetworkTransport: RPCs as msgpack, in the dialect of its Go library.
+"""The wire format of hashicorp/raft's ``NetworkTransport``: RPCs in the msgpack dialect of its Go library.
 
-A request is one byte for its type and a map; an answer is an error text ("" = none) and a map, or
-nil after an error.  The type byte is a msgpack number as well, so that a whole connection reads as
-one msgpack stream; only the bytes of a snapshot, which follow its request, are bare.
+A request is a type byte followed by a map. A response is an error string (empty on success) followed by a
+map, or by nil after an error. The type byte is also a valid msgpack integer, so a connection can be parsed as
+a single msgpack stream. The only exception is snapshot data, which follows its request unframed.
 
-Maps have all keys, in alphabetical order, the sender's header among them; text and bytes are one
-kind, empty ones nil.  Decoding takes what Go takes: any order, unknown and missing keys, newer
-string kinds, structs as arrays in Go's order of declaration.
+Encoded maps contain every key, including the header fields, in alphabetical order. Strings and bytes share
+one type, and empty values are encoded as nil. The decoder accepts whatever Go accepts: keys in any order,
+unknown and missing keys, the newer string types, and structs encoded as arrays in Go's field order.
 
-What only pyraft knows are extra keys, which Go skips, and types of RPC beyond Go's, on which
-a Go server closes the connection.
+pyraft extends the protocol with extra keys, which Go ignores, and with extra RPC types, on which a Go server
+closes the connection.
 """
 
 from __future__ import annotations
@@ -70,14 +70,14 @@ if TYPE_CHECKING:
     from .reader import MessageReader
     from .values import Fields
 
-# ── the calls ──
+# ── RPC types ──
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One RPC: its type byte, and its codecs.
+    """The type byte and codecs of one RPC type.
 
-    Decoders raise TransportError for fields that make no message, and nothing else.
+    The decoders raise ``TransportError`` for invalid fields, and no other exception.
     """
 
     number: int
@@ -85,24 +85,24 @@ class Call:
     encode_request: Callable[[Any], bytes]
     decode_request: Callable[[Fields], Any]
     request_fields: Sequence[bytes]
-    """As Go declares them."""
+    """The field names in the order of the Go struct."""
     encode_response: Callable[[Any], bytes]
     decode_response: Callable[[Fields], Any]
     response_fields: Sequence[bytes]
 
     @property
     def is_ours(self) -> bool:
-        """True for those that Go does not know."""
+        """Whether this RPC is a pyraft extension that Go servers do not implement."""
         return self.number > 4
 
     @property
     def is_newer(self) -> bool:
-        """True for those that earlier versions of pyraft do not know either."""
+        """Whether this RPC is an extension that earlier versions of pyraft do not implement either."""
         return self.number >= 0x72
 
     @property
     def may_be_unknown(self) -> bool:
-        """True for those on which some Go server hangs up: pre-votes came with Go's 1.7."""
+        """Whether some Go servers close the connection on this RPC. Pre-vote was added in hashicorp/raft 1.7."""
         return self.number >= 4
 
 
@@ -208,30 +208,32 @@ INSTALL_SNAPSHOT = _CALLS[InstallSnapshotRequest]
 
 
 def call_of(request: AnyRequest) -> Call:
-    """How ``request`` is sent."""
+    """Return the RPC type of ``request``."""
     return _CALLS[type(request)]
 
 
 def encode_request(request: AnyRequest) -> bytes:
-    """The bytes of ``request``, its type's in front.
+    """Encode ``request``, including its leading type byte.
 
     Raises:
-        TransportError: more than one message can carry.
+        TransportError: The encoded request exceeds the maximum message size.
     """
     call = _CALLS[type(request)]
     if call is INSTALL_SNAPSHOT:
         return call.encode_request(request)
     data = bytes((call.number,)) + call.encode_request(request)
     if len(data) > MAX_MESSAGE_BYTES:
-        raise TransportError(f"{call.name}: {len(data)} bytes are more than one message can carry")
+        raise TransportError(
+            f"{call.name} request is too large: {len(data)} bytes (limit: {MAX_MESSAGE_BYTES})"
+        )
     return data
 
 
 def read_request(reader: MessageReader) -> tuple[Call, Fields]:
-    """Which call comes next, and its fields, to be decoded by ``Call.decode_request``.
+    """Read the next request and return its RPC type and the fields to pass to ``Call.decode_request``.
 
     Raises:
-        MalformedError: the bytes are no request that this version knows.
+        MalformedError: The request is malformed or has an unknown type.
     """
     number = reader.value()
     call = _BY_NUMBER.get(number) if type(number) is int else None
@@ -243,29 +245,29 @@ def read_request(reader: MessageReader) -> tuple[Call, Fields]:
 
 
 def encode_answer(call: Call, answer: AnyResponse | RaftError) -> bytes:
-    """The bytes of an answer to ``call``: no error and a struct, or an error and no struct."""
+    """Encode a response as an empty error string and a struct, or an error as its message and nil."""
     if isinstance(answer, RaftError):
         return pack(str(answer) or type(answer).__name__) + b"\xc0"
     return b"\xa0" + call.encode_response(answer)
 
 
 def read_answer(reader: MessageReader, call: Call) -> Any:
-    """The next answer.
+    """Read the next response.
 
     Returns:
-        The response, or the text of the error that the peer answered instead.
+        The decoded response, or the error message if the peer returned an error.
 
     Raises:
-        MalformedError: the bytes are no answer.
-        TransportError: its fields are not those of the response.
+        MalformedError: The data does not have the structure of a response.
+        TransportError: A field of the response is invalid.
     """
     error, value = reader.value(), reader.value()
     if error:
         if not isinstance(error, bytes):
-            raise MalformedError(f"{error!r:.60} where the text of an error should be")
+            raise MalformedError(f"expected an error string, got {error!r:.60}")
         return error.decode(errors="replace")
     if isinstance(value, list):
         value = dict(zip(call.response_fields, value, strict=False))
     if not isinstance(value, dict):
-        raise MalformedError(f"{value!r:.60} where an answer should be")
+        raise MalformedError(f"expected a response struct, got {value!r:.60}")
     return call.decode_response(value)

@@ -1,14 +1,13 @@
-"""One TCP connection: deadlines, and answers and requests that are written without a thread's help.
+"""TCP and TLS connections with deadlines and non-blocking writes from any thread.
 
-Several threads may send, one receives.  The socket is closed by the receiver, once nobody is
-inside it: a descriptor closed under another thread's hands may already be somebody else's.
+Several threads may send on a connection, but only one receives. The receiving thread closes the connection,
+and the socket is closed only once no thread is using it. Otherwise its file descriptor could be reused for
+another file while a thread is still writing to it.
 
-A TCP connection whose bytes are encrypted.
-
-OpenSSL works on memory here, because the connection must do what its sockets cannot: send without
-blocking from any thread while another one receives.  What is encrypted first must be sent first:
-so one lock is held from encrypting to the place in the line.  Who sends alone and blocks does
-not hold it meanwhile, so that who receives can go on.
+``TlsConnection`` runs OpenSSL on memory buffers, because an ``SSLSocket`` cannot send without blocking from
+one thread while another thread receives. Records must be sent in the order in which they were encrypted, so
+``put`` holds one lock from encrypting the data until it is queued. The blocking ``send`` has only one caller
+at a time and releases that lock before it writes, so that the receiving thread can continue.
 """
 
 from __future__ import annotations
@@ -31,16 +30,18 @@ from ..base import PossibleProtocolMismatchError
 RECEIVE_BYTES = 64 * 1024
 _LONGEST_TIMEOUT = 10_000_000.0
 _TCP_INFO = struct.Struct("=3xB20xI28xI")
-"""Of Linux' struct tcp_info: probes without answer, packets on their way, milliseconds since an acknowledgement."""
+"""Fields of Linux's struct tcp_info: unanswered probes, unacknowledged packets, milliseconds since the last
+ACK.
+"""
 _TCP_RTO_MAX_MS = 44
 _LONGEST_PAUSE_MS = 5000
-"""Between two attempts to send the same bytes, from Linux 6.15 on.
+"""The maximum retransmission timeout, which can be set on Linux 6.15 and later.
 
-Otherwise pauses double up to two minutes, in which a path that works again looks dead.
+By default the timeout doubles up to two minutes, during which a route that has recovered still appears dead.
 """
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPALIVE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
-"""Seconds of silence, seconds between probes, and probes without answer after which a peer is gone."""
+"""TCP keepalive settings: idle seconds, seconds between probes, and failed probes before the peer is dead."""
 
 _LAST_WORDS_SECONDS = 0.2
 
@@ -50,7 +51,7 @@ class _HandshakeAbortedError(ConnectionAbortedError, PossibleProtocolMismatchErr
 
 
 class Connection:
-    """A connection, made or accepted."""
+    """An inbound or outbound TCP connection."""
 
     def __init__(
         self,
@@ -59,11 +60,11 @@ class Connection:
         timeout: float,
         sock: socket.socket | None = None,
     ) -> None:
-        """Take ``sock``, or none until ``connect``.
+        """Wrap the accepted socket ``sock``, or remain unconnected until ``connect`` is called.
 
         Args:
-            submit: runs a job on another thread.
-            timeout: seconds without progress after which sending fails.
+            submit: Runs a function on another thread.
+            timeout: Seconds without progress after which sending fails.
         """
         self._runtime = runtime
         self._submit = submit
@@ -79,16 +80,17 @@ class Connection:
             self._prepare(sock)
 
     def connect(self, addresses: Sequence[Any], deadline: float) -> None:
-        """Connect to the first of ``addresses`` (of getaddrinfo) that answers.
+        """Connect to the first reachable address in ``addresses``, a result of ``getaddrinfo``.
 
         Raises:
-            OSError: none does; TimeoutError: not by ``deadline``.
+            TimeoutError: No connection was established by ``deadline``.
+            OSError: Connecting failed for every address.
         """
-        failure: OSError = OSError("it has no address")
+        failure: OSError = OSError("the host has no addresses")
         for number, (family, kind, protocol, _, address) in enumerate(addresses):
             left = deadline - self._runtime.now()
             if left <= 0:
-                raise TimeoutError("no connection in time")
+                raise TimeoutError("connection timed out")
             sock = socket.socket(family, kind, protocol)
             with self._lock:
                 if self._aborted:
@@ -96,7 +98,8 @@ class Connection:
                     raise ConnectionAbortedError("closed")
                 self._sock = sock
             try:
-                sock.settimeout(left / (len(addresses) - number))  # packets to this one may vanish
+                # Split the time, because this address may silently drop packets.
+                sock.settimeout(left / (len(addresses) - number))
                 sock.connect(address)
                 _refuse_itself(sock)
                 self._prepare(sock)
@@ -112,10 +115,10 @@ class Connection:
         raise failure
 
     def handshake(self, deadline: float) -> None:
-        """Do what must be done before the first byte: nothing here.  By the thread that receives."""
+        """Perform the handshake, which plain TCP does not need. Called by the receiving thread."""
 
     def _prepare(self, sock: socket.socket) -> None:
-        # Timeouts of the operating system's: Python's would cost a poll for each call.
+        # Use the operating system's timeouts, because Python's add a poll() to every socket call.
         sock.settimeout(None)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         set_timeout(sock, socket.SO_SNDTIMEO, self._timeout)
@@ -124,12 +127,12 @@ class Connection:
             if hasattr(socket, name):
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         if sys.platform == "linux":
-            with suppress(OSError):  # an older one
+            with suppress(OSError):  # Older kernels lack this option.
                 sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, _LONGEST_PAUSE_MS)
 
     @property
     def is_quiet(self) -> bool:
-        """Whether it is open and nothing has come that nobody asked for."""
+        """Whether the connection is open and has no unread data, so that it can be reused."""
         sock = self._sock
         if sock is None:
             return False
@@ -142,9 +145,10 @@ class Connection:
         return False
 
     def unanswered(self) -> float | None:
-        """Seconds since the other machine's last sign, None while none is due.
+        """Return the seconds since the peer's last TCP acknowledgment, or None if no acknowledgment is due.
 
-        That it has no room is a sign, too.  Also None where the system does not say: not Linux.
+        A zero-window advertisement counts as an acknowledgment. On platforms other than Linux the result is
+        always None.
         """
         if sys.platform != "linux":
             return None
@@ -156,15 +160,15 @@ class Connection:
             except OSError:
                 return None
         probes, on_their_way, milliseconds = _TCP_INFO.unpack(info)
-        is_due = on_their_way > 0 or probes > 1  # one probe for room may be lost without harm
+        is_due = on_their_way > 0 or probes > 1  # The loss of a single window probe is harmless.
         return milliseconds / 1000 if is_due else None
 
     def receive(self, timeout: float, max_bytes: int = RECEIVE_BYTES) -> bytes:
-        """The next bytes, b"" once the peer has closed.
+        """Return the next available bytes, or ``b""`` once the peer has closed the connection.
 
         Raises:
-            TimeoutError: none came for ``timeout`` seconds.
-            OSError: the connection is broken.
+            TimeoutError: No data arrived for ``timeout`` seconds.
+            OSError: The connection failed.
         """
         sock = self._sock
         if sock is None:
@@ -175,13 +179,13 @@ class Connection:
         try:
             return sock.recv(max_bytes)
         except BlockingIOError as error:
-            raise TimeoutError(f"nothing came for {timeout:g} s") from error
+            raise TimeoutError(f"no data received for {timeout:g} s") from error
 
     def put(self, data: bytes) -> None:
-        """Send ``data`` after all that was put before.  Any thread; never blocks.
+        """Send ``data`` after all previously queued data. Can be called from any thread and never blocks.
 
-        What the connection does not take at once is written by another thread.  If it breaks,
-        who receives learns of it.
+        A worker writes whatever the socket does not accept immediately. If writing fails, the connection is
+        shut down, which the receiving thread notices.
         """
         with self._lock:
             if self._closed or self._aborted:
@@ -199,7 +203,7 @@ class Connection:
     def _write_elsewhere(self) -> None:
         try:
             self._submit(self._write)
-        except RuntimeError:  # the workers have been shut down, or there is no thread to be had
+        except RuntimeError:  # The workers have been shut down, or no thread can be started.
             self.abort()
             self._write_ended()
 
@@ -226,10 +230,12 @@ class Connection:
         self._write_ended()
 
     def send(self, data: bytes, deadline: float = inf) -> None:
-        """Send ``data``, and block until the connection has taken it.  For who is the only sender.
+        """Send ``data`` and block until the socket has accepted all of it. The caller must be the only
+        sender.
 
         Raises:
-            OSError: it broke, or took nothing for the timeout, or not all by ``deadline``.
+            OSError: The connection failed, made no progress for its timeout, or did not finish by
+                ``deadline``.
         """
         with self._lock:
             if self._closed or self._aborted:
@@ -252,12 +258,13 @@ class Connection:
     def _send_by(self, deadline: float, data: bytes) -> None:
         assert self._sock is not None
         left = memoryview(data)
-        with suppress(BlockingIOError):  # what is small is taken at once, and needs no other timeout
+        # Fast path: small messages are accepted at once, with no timeout to set.
+        with suppress(BlockingIOError):
             left = left[self._sock.send(left, socket.MSG_DONTWAIT) :]
         while left:
             seconds = deadline - self._runtime.now()
             if seconds <= 0:
-                raise TimeoutError("it takes the bytes too slowly")
+                raise TimeoutError("timed out sending the request")
             set_timeout(self._sock, socket.SO_SNDTIMEO, min(seconds, self._timeout))
             left = left[self._sock.send(left) :]
 
@@ -267,11 +274,11 @@ class Connection:
             self._writing = more
             if self._closed and self._sock is not None:
                 self._sock.close()
-        if more:  # put between the last look and now
+        if more:  # More data was queued after the writer last checked the backlog.
             self._write_elsewhere()
 
     def abort(self) -> None:
-        """Break the connection, and wake who is blocked in it.  Any thread."""
+        """Shut down the connection and wake all threads that are blocked on it. Thread-safe."""
         with self._lock:
             self._aborted = True
             self._backlog.clear()
@@ -279,7 +286,7 @@ class Connection:
                 self._shut_down()
 
     def close(self) -> None:
-        """Give it back.  Of the threads that may receive, the only one that still does."""
+        """Release the socket. The caller must ensure that no other thread is still receiving."""
         with self._lock:
             if self._closed:
                 return
@@ -296,37 +303,39 @@ class Connection:
 
 
 def _refuse_itself(sock: socket.socket) -> None:
-    """Break a connection to the very port that the system let it come from.
+    """Reject a TCP self-connection, in which the local and remote addresses are the same.
 
-    It comes about while nobody listens on a port of this machine.  What is sent comes back, and a
-    request that comes back reads like an answer: the leader would hear, and count, a server that is down.
+    This can happen when no process is listening on a local port and the kernel picks that same port as the
+    source port. Each request is then echoed back and parses as a response, so the leader would count a server
+    that is down toward its quorum.
 
     Raises:
-        ConnectionRefusedError: it was one.
+        ConnectionRefusedError: The socket is connected to itself.
     """
     if sock.getsockname() == sock.getpeername():
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)  # and leave the port free
-        raise ConnectionRefusedError("nobody listens there")
+        # Avoid TIME_WAIT, so that the port stays free.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+        raise ConnectionRefusedError("Connection refused (the socket connected to itself)")
 
 
 def set_timeout(sock: socket.socket, option: int, seconds: float) -> None:
-    """Let the operating system end a wait of ``sock`` after ``seconds``: SO_RCVTIMEO or SO_SNDTIMEO."""
-    microseconds = max(int(min(seconds, _LONGEST_TIMEOUT) * 1_000_000), 1)  # 0 would be for ever
+    """Set the kernel timeout ``option``, SO_RCVTIMEO or SO_SNDTIMEO, of ``sock`` to ``seconds``."""
+    microseconds = max(int(min(seconds, _LONGEST_TIMEOUT) * 1_000_000), 1)  # 0 would disable the timeout.
     value = divmod(microseconds, 1_000_000)
     try:
         sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", *value))
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
-        # A 32-bit system whose times have 64 bits, as every new one: too short for it.
+        # On 32-bit systems with a 64-bit time_t, which includes all recent ones, struct timeval is larger.
         sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("qq", *value))
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """A socket that listens; without a host on every address of this machine, IPv4 and IPv6, as Go and gRPC do.
+    """Return a listening socket. As in Go and gRPC, an empty host means all IPv4 and IPv6 addresses.
 
     Raises:
-        TransportError: the address cannot be had.
+        TransportError: The address cannot be bound.
     """
     where = f"{host}:{port}"
     try:
@@ -337,7 +346,7 @@ def listen(host: str, port: int) -> socket.socket:
         sock = socket.socket(family, kind, protocol)
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if takes_both:  # whatever the system's default is
+            if takes_both:  # Override the system default.
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
             sock.bind(address)
             sock.listen(128)
@@ -346,14 +355,14 @@ def listen(host: str, port: int) -> socket.socket:
             raise
     except OSError as error:
         raise TransportError(
-            f"cannot listen on {where}: {error.strerror or error}. If another program has the port, "
-            f"`ss -ltnp 'sport = :{port}'` names it: stop it, or choose another address"
+            f"cannot listen on {where}: {error.strerror or error}. If another process is using the port, "
+            f"find it with `ss -ltnp 'sport = :{port}'` and stop it, or choose another address"
         ) from error
     return sock
 
 
 class TlsConnection(Connection):
-    """As ``Connection``, once ``handshake`` is over."""
+    """A ``Connection`` encrypted with TLS. ``handshake`` must complete before any data is sent or received."""
 
     def __init__(
         self,
@@ -364,10 +373,10 @@ class TlsConnection(Connection):
         peer_host: str = "",
         sock: socket.socket | None = None,
     ) -> None:
-        """Take ``sock``, which was accepted, or none until ``connect``.
+        """Wrap the accepted socket ``sock``, or remain unconnected until ``connect`` is called.
 
         Args:
-            peer_host: what the certificate of a server that is called must be for.
+            peer_host: For an outbound connection, the host name that the peer's certificate must match.
         """
         super().__init__(runtime, submit, timeout, sock)
         self._tls_lock = runtime.lock()
@@ -380,11 +389,11 @@ class TlsConnection(Connection):
         )
 
     def handshake(self, deadline: float) -> None:
-        """Agree on keys, and see each other's certificates.
+        """Perform the TLS handshake, in which both sides verify each other's certificate.
 
         Raises:
-            OSError: one of them is not good enough, or the other side does not speak TLS.
-            TimeoutError: it took too long.
+            TimeoutError: The handshake did not finish by ``deadline``.
+            OSError: A certificate was rejected, or the peer does not use TLS.
         """
         while True:
             try:
@@ -393,7 +402,8 @@ class TlsConnection(Connection):
                 is_over = False
             except ssl.SSLError:
                 with suppress(OSError):
-                    super().send(self._outgoing.read())  # why, for the other side
+                    # Send the TLS alert, so that the peer learns the reason.
+                    super().send(self._outgoing.read())
                 raise
             else:
                 is_over = True
@@ -402,10 +412,10 @@ class TlsConnection(Connection):
                 return
             left = deadline - self._runtime.now()
             if left <= 0:
-                raise TimeoutError("no TLS handshake in time")
+                raise TimeoutError("TLS handshake timed out")
             data = super().receive(left)
             if not data:
-                raise _HandshakeAbortedError("it hung up in the TLS handshake")
+                raise _HandshakeAbortedError("the peer closed the connection during the TLS handshake")
             self._incoming.write(data)
 
     @property
@@ -432,7 +442,7 @@ class TlsConnection(Connection):
         with self._tls_lock:
             try:
                 encrypted = self._encrypt(data)
-            except ssl.SSLError:  # the other side has ended it
+            except ssl.SSLError:  # The peer has closed the TLS session.
                 self.abort()
                 return
             super().put(encrypted)
@@ -443,12 +453,13 @@ class TlsConnection(Connection):
         try:
             super().send(encrypted, deadline)
         except (ConnectionResetError, BrokenPipeError):
-            # Perhaps it does not like our certificate, which it says only after the handshake.
+            # The peer may have rejected this side's certificate, which it reports only after the handshake.
+            # Reading raises its TLS alert, which is a more useful error.
             with suppress(TimeoutError, ConnectionResetError):
                 self.receive(_LAST_WORDS_SECONDS)
             raise
 
     def _encrypt(self, data: bytes) -> bytes:
-        if data:  # OpenSSL would take nothing for an end
+        if data:  # OpenSSL would treat an empty write as EOF.
             self._tls.write(data)
         return self._outgoing.read()

@@ -1,7 +1,8 @@
-"""A batch of entries in Go's msgpack: what neighbours have in common is packed and read once for all of them.
+"""Fast paths for encoding and decoding batches of log entries in hashicorp/raft's msgpack format.
 
-Pure: values in, bytes out, and back.  A map of six in this order: AppendedAt, Data, Extensions,
-Index, Term, Type; bytes have the old raw type, and numbers the shortest form.
+The bytes that consecutive entries have in common are encoded or parsed only once. An entry is a map with six
+keys in this order: AppendedAt, Data, Extensions, Index, Term, Type. Bytes use msgpack's legacy raw type, and
+integers use their shortest form. All functions are pure.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from functools import lru_cache
 
 from ...log import COMMAND, EntryEncoder, Log
 
-_INDEX_16 = struct.Struct(">BH")  # a number of 9 to 16 bits, its code in front
-_INDEX_32 = struct.Struct(">BI")  # of 17 to 32
+_INDEX_16 = struct.Struct(">BH")  # A msgpack uint16 with its type byte.
+_INDEX_32 = struct.Struct(">BI")  # A msgpack uint32 with its type byte.
 
 
 def raw_header(length: int) -> bytes:
-    """What stands before ``length`` bytes of the raw type."""
+    """Return the msgpack header for ``length`` bytes of the raw type."""
     if length < 32:
         return bytes((0xA0 | length,))
     if length < 1 << 16:
@@ -26,7 +27,7 @@ def raw_header(length: int) -> bytes:
 
 
 def array_header(length: int) -> bytes:
-    """What stands before ``length`` values of a list."""
+    """Return the msgpack header for an array of ``length`` items."""
     if length < 16:
         return bytes((0x90 | length,))
     if length < 1 << 16:
@@ -51,23 +52,24 @@ def pack_entries(
     pack_time: Callable[[int], bytes],
     pack: Callable[[int], bytes],
 ) -> bytes:
-    """The list of ``entries``.
+    """Encode ``entries`` as a msgpack array.
 
     Args:
-        pack_entry: packs one entry that is no common command.
-        pack_time: Go's bytes for an instant.
-        pack: packs a number.
+        pack_entry: Encodes an entry that does not qualify for the fast path.
+        pack_time: Encodes a timestamp in Go's format.
+        pack: Encodes an integer.
     """
     parts = [array_header(len(entries))]
     term = length = -1
     appended_at: int | bytes | None = None
-    before = after = b""  # the data and its neighbours; what follows the index
+    before = after = b""  # The bytes before the data, and the bytes after the index.
     for log in entries:
         data, index = log.data, log.index
         if log.type is not COMMAND or log.extensions or not data or not 0xFF < index < 1 << 32:
             parts.append(pack_entry(log))
             continue
-        # As it is kept, which needs no call: entries of one batch have the same.
+        # Compare the stored timestamp, which avoids a property call. All entries of a batch have the same
+        # value.
         if appended_at is None or appended_at != log._appended_at or length != len(data) or term != log.term:
             term, appended_at, length = log.term, log._appended_at, len(data)
             instant = pack_time(log.appended_at)
@@ -81,9 +83,9 @@ def pack_entries(
 _TIME_BYTES = 15
 _BEFORE_TIME_15 = _BEFORE_TIME + raw_header(_TIME_BYTES)
 _TIME_VERSION = b"\x01"
-"""Of Go's instants: all but those in zones that are no whole minutes away."""
+"""The version byte of Go's time encoding, except for zones whose offset is not a whole number of minutes."""
 _INDEX_BYTES = {_BEFORE_INDEX + b"\xcd": 2, _BEFORE_INDEX + b"\xce": 4}
-"""By what stands between the data and the index."""
+"""The size of the index, keyed by the bytes between the data and the index."""
 _BETWEEN_BYTES = len(_BEFORE_INDEX) + 1
 
 
@@ -94,15 +96,16 @@ def unpack_commands(
     unpack_time: Callable[[bytes], int],
     pack: Callable[[int], bytes],
 ) -> tuple[list[Log], int]:
-    """The commands of ``term`` at the beginning of ``block``, and how many bytes they take.
+    """Decode the commands of ``term`` at the start of ``block``, and return them and the number of bytes
+    consumed.
 
-    It stops before an entry that is not all there, or that looks otherwise in any way: such a one
-    is for a reader of msgpack.
+    Decoding stops at the first entry that is incomplete or deviates from the expected layout. The general
+    msgpack reader handles that entry.
 
     Args:
-        at_most: so many entries.
-        unpack_time: the instant of 15 bytes of Go's that begin with 1; must not raise.
-        pack: packs a number.
+        max_entries: The maximum number of entries to decode.
+        unpack_time: Decodes a 15-byte, version 1 Go timestamp. Must not raise.
+        pack: Encodes an integer.
     """
     logs: list[Log] = []
     after = _BEFORE_TERM + pack(term) + _AFTER_TERM
@@ -129,7 +132,7 @@ def unpack_commands(
         position += size
         if not block.startswith(before, position):
             continue
-        # A run of commands of one length, taken apart by one call for all.
+        # A run of commands of equal length follows; unpack it with a single call.
         had = len(logs)
         run = memoryview(block)[position:][: size * min(at_most - had, (end - position) // size)]
         form = _form(len(before), length, index_bytes, len(after))
@@ -142,14 +145,16 @@ def unpack_commands(
 
 
 def _head_of_batch(block: bytes, position: int) -> bytes:
-    """What stands before the length of the data, the same for all of a batch; b"": that is not there."""
+    """Return the entry prefix up to the data header, which a batch shares, or ``b""`` if it is not at
+    ``position``.
+    """
     end = position + len(_BEFORE_TIME_15) + _TIME_BYTES + len(_BEFORE_DATA)
     head = block[position:end]
     return head if head.startswith(_BEFORE_TIME_15 + _TIME_VERSION) and head.endswith(_BEFORE_DATA) else b""
 
 
 def _data_at(block: bytes, position: int) -> tuple[int, int]:
-    """Where the data begins whose header is at ``position``, and its length; 0: there is none, or not all of it."""
+    """Parse the raw header at ``position`` and return the data's offset and length, or ``(0, 0)`` on failure."""
     header = block[position : position + 5]
     if len(header) < 5:
         return 0, 0
@@ -165,5 +170,5 @@ def _data_at(block: bytes, position: int) -> tuple[int, int]:
 
 @lru_cache(maxsize=64)
 def _form(before: int, data: int, index: int, after: int) -> struct.Struct:
-    """A whole entry: what precedes its data, the data, what is between that and the index, the index, the rest."""
+    """Return the struct for one entry: prefix, data, the bytes before the index, index and suffix."""
     return struct.Struct(f">{before}s{data}s{_BETWEEN_BYTES}s{'H' if index == 2 else 'I'}{after}s")

@@ -1,4 +1,4 @@
-"""One msgpack message after the other from a stream of bytes, none larger or deeper than it may be."""
+"""An incremental msgpack reader that limits the size and complexity of each message."""
 
 from __future__ import annotations
 
@@ -17,38 +17,41 @@ if TYPE_CHECKING:
     from .values import Fields
 
 MAX_MESSAGE_BYTES = 64 * 3 * 1024 * 1024 + 64 * 1024
-"""64 commands of 3 MiB, and what is around them: a Go leader counts entries, and not their bytes.
+"""Enough for 64 commands of 3 MiB plus overhead.
 
-One that was refused would be sent again and again.
+A Go leader limits a message by entry count and not by size, and would resend a rejected message forever.
 """
 
 _LEAST_ENTRY_BYTES = 64
-"""An entry takes that much of a message's size at least: its keys alone are longer, if they are there."""
+"""The size that each entry counts toward the message limit. The keys of a map-encoded entry alone are longer."""
 _LONGEST_CONTAINER = 64
 _FRUITLESS_TRIES = 4
-"""So often in a message neighbours may turn out to be unlike each other: each time what has come is copied."""
+"""How often the batch decoder may fail per message before it is skipped. Each attempt copies the buffered
+data.
+"""
 _FREE_CONTAINERS = 256
 _LEAST_CONTAINER_BYTES = 16
-"""On average; a struct of Go's takes more, as an array too."""
+"""The minimum average size of a list or map. A Go struct is larger, even when it is encoded as an array."""
 _FIRST_BUFFER_BYTES = 16 * 1024
 
 
 class MalformedError(TransportError, PossibleProtocolMismatchError):
-    """Bytes that are no message; nothing that comes after them on the connection can be understood."""
+    """The data is not a valid message, and the rest of the connection's stream cannot be parsed."""
 
 
 class MessageReader:
-    """Takes one msgpack value after the other off a stream, and never a byte more than asked for.
+    """A reader of consecutive msgpack values from a byte stream.
 
-    Whatever comes in, it holds at most ``max_message_bytes`` of one message, and what is made of them.
+    The reader consumes only the bytes of the values requested, so unframed data can follow a message. For any
+    input, it holds at most ``max_message_bytes`` of one message, plus the objects decoded from them.
     """
 
     def __init__(self, fill: Callable[[bool], bytes], max_message_bytes: int = MAX_MESSAGE_BYTES) -> None:
-        """Read nothing yet.
+        """Create a reader without reading any data.
 
         Args:
-            fill: returns the next bytes, b"" at the end of the stream; gets True in the middle
-                of a message.  What it raises passes through.
+            fill: Returns the next bytes, or ``b""`` at the end of the stream. Its argument is True in the
+                middle of a message. Its exceptions propagate to the caller.
         """
         self._fill = fill
         self._max_message_bytes = max_message_bytes
@@ -69,7 +72,7 @@ class MessageReader:
         )
 
     def begin(self) -> bool:
-        """A new message begins here; False: the stream ended here.  Blocks until one of them is true."""
+        """Block until the next message starts and return True, or return False at the end of the stream."""
         self._start = self._unpacker.tell()
         self._containers = 0
         if self._fed > self._start:
@@ -80,19 +83,19 @@ class MessageReader:
 
     @property
     def message_bytes(self) -> int:
-        """How many bytes the message has had so far."""
+        """The number of bytes of the current message that have been read so far."""
         return int(self._unpacker.tell()) - self._start
 
     @property
     def has_more(self) -> bool:
-        """Whether something has come that is not read yet."""
+        """Whether unread data is buffered."""
         return self._fed > int(self._unpacker.tell())
 
     def value(self) -> Any:
-        """The next value, whatever it is.
+        """Read the next value, of any type.
 
         Raises:
-            MalformedError: the bytes are no msgpack, too many, or end too early.
+            MalformedError: The data is not valid msgpack, exceeds the limits or is truncated.
         """
         while True:
             try:
@@ -100,10 +103,10 @@ class MessageReader:
             except msgpack.OutOfData:
                 self._feed()
             except (ValueError, TypeError, msgpack.UnpackException) as error:
-                raise MalformedError(f"no msgpack: {error or type(error).__name__}") from error
+                raise MalformedError(f"invalid msgpack: {error or type(error).__name__}") from error
 
     def header(self) -> tuple[bool, int | None]:
-        """Whether a map (or else an array) comes next, and its length, None for nil."""
+        """Read a map or array header and return ``(is_map, length)``. The length is None for nil."""
         code = self._exactly(1)[0]
         if code == 0xC0:
             return False, None
@@ -115,21 +118,26 @@ class MessageReader:
             return code == 0xDE, int.from_bytes(self._exactly(2), "big")
         if code in (0xDD, 0xDF):
             return code == 0xDF, int.from_bytes(self._exactly(4), "big")
-        raise MalformedError(f"0x{code:02x} where a map or an array should begin")
+        raise MalformedError(f"expected a map or an array, got type byte 0x{code:02x}")
 
     def raw(self, max_bytes: int) -> bytes:
-        """What is there already of the bytes that follow, at most ``max_bytes``; none if none are there."""
+        """Return up to ``max_bytes`` of buffered data without blocking, or ``b""`` if the buffer is empty."""
         try:
             data = self._unpacker.read_bytes(max_bytes)
-        except msgpack.OutOfData:  # the one in Python gives all that was asked for, or this
+        except msgpack.OutOfData:  # The pure-Python unpacker raises instead of returning fewer bytes.
             data = self._unpacker.read_bytes(min(self._fed - int(self._unpacker.tell()), max_bytes))
-        return bytes(data)  # a bytearray from that one before 1.2.4
+        return bytes(data)  # The pure-Python unpacker returns a bytearray before msgpack 1.2.4.
 
     def _counted(self, container: Any) -> Any:
-        """Refuse a message of nothing but empty lists and maps: one byte each there, and sixty here."""
+        """Count a decoded list or map, and reject a message that has too many for its size.
+
+        An empty container takes 1 byte on the wire but 60 in memory.
+        """
         self._containers += 1
         if (self._containers - _FREE_CONTAINERS) * _LEAST_CONTAINER_BYTES > self._fed - self._start:
-            raise MalformedError(f"{self._containers} lists and maps in {self._fed - self._start} bytes")
+            raise MalformedError(
+                f"too many lists and maps: {self._containers} in {self._fed - self._start} bytes"
+            )
         return container
 
     def _exactly(self, count: int) -> bytes:
@@ -141,10 +149,10 @@ class MessageReader:
 
     def _feed(self) -> None:
         if self._fed - self._start > self._max_message_bytes:
-            raise MalformedError(f"a message of more than {self._max_message_bytes} bytes")
+            raise MalformedError(f"message exceeds the limit of {self._max_message_bytes} bytes")
         data = self._fill(True)
         if not data:
-            raise MalformedError(f"it ends after {self._fed - self._start} bytes of a message")
+            raise MalformedError(f"message truncated after {self._fed - self._start} bytes")
         self._feed_bytes(data)
 
     def _feed_bytes(self, data: bytes) -> None:
@@ -152,19 +160,23 @@ class MessageReader:
         self._fed += len(data)
 
     def fields(self, names: Sequence[bytes]) -> Fields:
-        """The next struct: a map, or an array of ``names`` in that order."""
+        """Read a struct, encoded either as a map or as an array with the fields in the order of ``names``."""
         value = self.value()
         if isinstance(value, dict):
             return value
         if isinstance(value, list):
             return dict(zip(names, value, strict=False))
-        raise MalformedError(f"{value!r:.60} where a struct should be")
+        raise MalformedError(f"expected a struct, got {value!r:.60}")
 
     def append_entries(self) -> Fields:
-        """The next AppendEntries; its entries are taken one by one, so that nothing is made for those to come."""
+        """Read an AppendEntries struct.
+
+        Entries are read one at a time, so that no memory is allocated for entries that are announced but
+        never sent.
+        """
         is_map, count = self.header()
         if count is None or count > _LONGEST_CONTAINER:
-            raise MalformedError(f"a struct of {count} fields")
+            raise MalformedError(f"invalid number of struct fields: {count}")
         fields: Fields = {}
         for position in range(count):
             name = self.value() if is_map else APPEND_FIELDS[min(position, len(APPEND_FIELDS) - 1)]
@@ -176,12 +188,12 @@ class MessageReader:
     def _entries(self) -> list[Fields | Log]:
         is_map, count = self.header()
         if is_map:
-            raise MalformedError("a map where entries should be")
+            raise MalformedError("expected an array of entries, got a map")
         entries: list[Fields | Log] = []
         count, tries = count or 0, _FRUITLESS_TRIES
         while len(entries) < count:
             if len(entries) * _LEAST_ENTRY_BYTES > self._max_message_bytes:
-                raise MalformedError(f"{count} entries in one message")
+                raise MalformedError(f"too many entries in one message: {count}")
             fields = self.fields(LOG_FIELDS)
             entries.append(fields)
             if tries and len(entries) < count:
@@ -191,21 +203,21 @@ class MessageReader:
         return entries
 
     def _commands_after(self, fields: Fields, at_most: int) -> list[Log]:
-        """The commands that have come already, and look as neighbours of an entry with ``fields`` do."""
+        """Batch-decode the buffered commands that follow the entry ``fields`` and have the same term."""
         term = fields.get(b"Term")
         if type(term) is not int or term < 0:
             return []
         block = self.raw(self._fed - int(self._unpacker.tell()))
         logs, used = unpack_commands(block, at_most, term, decode_time_bytes, pack)
         rest = block[used:]
-        if rest:  # put back, as if the message had begun so much later
+        if rest:  # Feed the rest back, and move the start so that these bytes are not counted twice.
             self._feed_bytes(rest)
             self._start += len(rest)
         return logs
 
 
 def reader_of(data: bytes) -> MessageReader:
-    """A reader of bytes that are all there."""
+    """Return a reader for a complete message in memory."""
     pieces = [data]
     reader = MessageReader(lambda _: pieces.pop() if pieces else b"")
     reader.begin()

@@ -1,7 +1,4 @@
-"""Each kind of request as Go's msgpack, and back.
-
-Entries in Go's msgpack, one by one.
-"""
+"""Encoding and decoding of requests and individual log entries in hashicorp/raft's msgpack format."""
 
 from __future__ import annotations
 
@@ -51,7 +48,7 @@ _LOG_TYPES = {int(member): member for member in LogType}
 def encode_append_entries(request: AppendEntriesRequest) -> bytes:
     header = request.header
     addr = pack(header.addr or None)
-    # As Go does, where only nil makes a heartbeat.
+    # Go recognizes a heartbeat only if its entries are nil, not an empty array.
     entries = (
         b"\xc0" if request.is_heartbeat else pack_entries(request.entries, encode_log, encode_time, pack)
     )
@@ -85,8 +82,8 @@ def encode_append_entries(request: AppendEntriesRequest) -> bytes:
 
 _APPEND_MAPS = tuple(
     bytes((size,)) + pack("Addr") for size in (0x89, 0x8A, 0x8B)
-)  # with 0, 1 and 2 of these:
-_APPEND_LEASE, _APPEND_LINEAGE = pack("Lease"), pack("Lineage")  # keys that only pyraft has
+)  # Indexed by the number of extension keys present.
+_APPEND_LEASE, _APPEND_LINEAGE = pack("Lease"), pack("Lineage")  # Extension keys that only pyraft uses.
 _APPEND_ENTRIES, _APPEND_ID, _APPEND_LEADER, _APPEND_COMMIT, _APPEND_PREV_ENTRY, _APPEND_PREV_TERM = map(
     pack, ("Entries", "ID", "Leader", "LeaderCommitIndex", "PrevLogEntry", "PrevLogTerm")
 )
@@ -102,7 +99,7 @@ def decode_append_entries(fields: Fields) -> AppendEntriesRequest:
         decode_entries(fields.get(b"Entries") or ()),
         number_in(fields, b"LeaderCommitIndex"),
         bytes_in(fields, b"Lineage"),
-        number_in(fields, b"Lease") if b"Lease" in fields else 0,  # few have it, and calls cost
+        number_in(fields, b"Lease") if b"Lease" in fields else 0,  # Usually absent, so skip the call.
     )
 
 
@@ -167,18 +164,19 @@ def encode_header_only(
 
 
 def encode_timeout_now(request: TimeoutNowRequest) -> bytes:
-    term = {"Term": request.term} if request.term else {}  # a key that only pyraft has
+    term = {"Term": request.term} if request.term else {}  # A pyraft extension.
     return pack({**header_map(request.header), **term})
 
 
 def encode_install_snapshot(request: InstallSnapshotRequest, takes_early_answer: bool = False) -> bytes:
-    """The request; the snapshot's bytes follow it.
+    """Encode an InstallSnapshot request, which the snapshot data follows.
 
     Args:
-        takes_early_answer: say (to pyraft only) that an answer before the last byte will be heard.
+        takes_early_answer: Whether to announce that the sender can read a response before it has sent the
+            last byte. Go servers ignore this.
 
     Raises:
-        TransportError: no snapshot can have that size.
+        TransportError: The snapshot size is out of range.
     """
     _check_size(request.size)
     header = request.header
@@ -209,14 +207,14 @@ def encode_install_snapshot(request: InstallSnapshotRequest, takes_early_answer:
 
 
 def decode_install_snapshot(fields: Fields) -> InstallSnapshotRequest:
-    """Raises TransportError: this is no such request, or it announces what cannot be."""
+    """Decode an InstallSnapshot request, raising ``TransportError`` if a field is invalid."""
     version, size = number_in(fields, b"SnapshotVersion"), number_in(fields, b"Size")
     _check_size(size)
     if version > _NEWEST_SNAPSHOT_VERSION:
         raise TransportError(
-            f"a snapshot of the unknown version {version}: the sender runs a newer version; update this server"
+            f"unknown snapshot version {version}: the sender runs a newer version; upgrade this server"
         )
-    # Version 0 is older than configurations: whoever is in it votes, as of the snapshot's index.
+    # Version 0 predates configurations: every listed peer is a voter as of the snapshot's index.
     try:
         configuration = (
             decode_configuration(bytes_in(fields, b"Configuration"))
@@ -242,10 +240,10 @@ def decode_install_snapshot(fields: Fields) -> InstallSnapshotRequest:
 
 
 def size_of_snapshot(fields: Fields) -> int:
-    """How many bytes follow the request.
+    """Return the number of bytes of snapshot data that follow the request.
 
     Raises:
-        MalformedError: it does not say so.
+        MalformedError: The size field is invalid.
     """
     try:
         size = number_in(fields, b"Size")
@@ -256,13 +254,13 @@ def size_of_snapshot(fields: Fields) -> int:
 
 
 def takes_early_answer(fields: Fields) -> bool:
-    """Whether the sender of a snapshot hears an answer before its last byte.  Go's does not."""
+    """Return whether the snapshot sender can read a response before it has sent all data. Go senders cannot."""
     return fields.get(b"TakesEarlyAnswer") is True
 
 
 def _check_size(size: int) -> None:
     if not 0 <= size <= _LARGEST_SNAPSHOT_BYTES:
-        raise TransportError(f"a snapshot of {size} bytes cannot be: this request is damaged")
+        raise TransportError(f"invalid snapshot size: {size} bytes")
 
 
 def encode_standing_request(request: StandingRequest) -> bytes:
@@ -293,12 +291,12 @@ def decode_ask_request(fields: Fields) -> AskRequest:
 
 
 def encode_log(log: Log) -> bytes:
-    """Go's bytes for one entry."""
+    """Encode one log entry as Go does."""
     return pack(_log_map(log))
 
 
 def decode_log(data: bytes) -> Log:
-    """Raises TransportError: the bytes are no entry."""
+    """Decode one log entry, raising ``TransportError`` if it is invalid."""
     return decode_entries([reader_of(data).fields(LOG_FIELDS)])[0]
 
 
@@ -314,7 +312,10 @@ def _log_map(log: Log) -> dict[str, Any]:
 
 
 def decode_entries(entries: Sequence[Fields | Log]) -> list[Log]:
-    """The entries; their protobuf bytes, which the disk wants, are made here, once, unless they are there."""
+    """Convert decoded structs to ``Log`` objects, computing the protobuf encoding that the log store needs.
+
+    Items that are already ``Log`` objects are passed through.
+    """
     logs = []
     common: tuple[int, int] | None = None
     encode: EntryEncoder
@@ -328,8 +329,7 @@ def decode_entries(entries: Sequence[Fields | Log]) -> list[Log]:
         kind = _LOG_TYPES.get(number_in(fields, b"Type"))
         if kind is None:
             raise TransportError(
-                f"an entry of the unknown type {fields[b'Type']}: "
-                f"the sender runs a newer version; update this server"
+                f"unknown entry type {fields[b'Type']}: the sender runs a newer version; upgrade this server"
             )
         if common != (term, appended_at):
             common = (term, appended_at)

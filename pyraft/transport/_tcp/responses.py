@@ -1,4 +1,4 @@
-"""Each kind of answer as Go's msgpack, and back."""
+"""Encoding and decoding of responses in hashicorp/raft's msgpack format."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def encode_append_response(response: AppendEntriesResponse) -> bytes:
     header = response.header
     hint = (
         {"HintIndex": response.hint_index, "HintTerm": response.hint_term} if response.hint_index else {}
-    )  # keys that only pyraft has, as this one
+    )  # HintIndex, HintTerm and PromisedMs are pyraft extensions.
     promised = {"PromisedMs": response.promised_ms} if response.promised_ms else {}
     return pack(
         {
@@ -44,7 +44,7 @@ def encode_append_response(response: AppendEntriesResponse) -> bytes:
 
 
 def foreign_in(response: AppendEntriesResponse | InstallSnapshotResponse) -> dict[str, bool]:
-    """A key that only pyraft has."""
+    """Return the ``Foreign`` key, a pyraft extension, or an empty dict if the flag is not set."""
     return {"Foreign": True} if response.foreign else {}
 
 
@@ -139,7 +139,7 @@ def members_in(fields: Fields, name: bytes) -> Configuration:
     try:
         return decode_configuration(encoded) if encoded else Configuration()
     except CorruptStoreError as error:
-        raise TransportError(f"a configuration that cannot be read: {error}") from error
+        raise TransportError(f"failed to decode configuration: {error}") from error
 
 
 def encode_read_index_response(response: ReadIndexResponse) -> bytes:

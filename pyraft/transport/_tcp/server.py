@@ -1,4 +1,4 @@
-"""Raft over TCP, the side that is called: one connection's requests, answered in order, and snapshots that come in."""
+"""The server side of the TCP transport: reads requests and snapshots, and writes responses in order."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _log = logging.getLogger(__name__)
 MAX_INBOUND_SNAPSHOTS = 4
 _MAX_UNANSWERED = 64
 _MAX_UNANSWERED_BYTES = 16 * 1024 * 1024
-"""An inbound connection is not read further while that much of it waits for the handler."""
+"""Reading from an inbound connection pauses while this many bytes of its requests await responses."""
 _DRAIN_BYTES = 256 * 1024
 _LAST_WORDS_SECONDS = 5.0
-"""How long a sender that was answered early may take to hang up."""
+"""How long to wait for a snapshot sender to close the connection after an early response."""
 
 
 class _Owner(Protocol):
@@ -48,7 +48,7 @@ class _Owner(Protocol):
 
 
 class _Pending:
-    """A request of a connection, and its answer once there is one."""
+    """An inbound request, and its response once the handler has provided it."""
 
     __slots__ = ("_inbound", "answer", "call", "size_bytes")
 
@@ -65,7 +65,7 @@ class _Pending:
 
 
 class Inbound:
-    """A connection from another server."""
+    """A connection accepted from a peer."""
 
     def __init__(self, transport: _Owner, sock: socket.socket, name: str) -> None:
         self.name = name
@@ -79,7 +79,7 @@ class Inbound:
         self._ended = False
 
     def run(self) -> None:
-        """Serve it until it ends.  On a thread of its own."""
+        """Serve requests until the connection closes. Runs on a dedicated thread."""
         try:
             if not self._is_welcome():
                 return
@@ -96,21 +96,21 @@ class Inbound:
             if not self._ended:
                 _log.warning("closed a connection from=%s: %s", self.name, error)
         except OSError:
-            pass  # the peer has gone
+            pass  # The peer has disconnected.
         except Exception:
-            _log.exception("a connection failed from=%s", self.name)
+            _log.exception("failed to serve a connection from=%s", self.name)
         finally:
             self.end()
             self.connection.close()
             self._transport._inbound.drop(self)
 
     def _is_welcome(self) -> bool:
-        """Whether it has shown a certificate, where one is wanted."""
+        """Perform the TLS handshake, if TLS is enabled, and return whether the connection is accepted."""
         try:
             self.connection.handshake(self._transport._runtime.now() + self._transport._timeout)
         except OSError as error:
             if not self._ended:
-                _log.warning("refused a connection from=%s: %s", self.name, error)
+                _log.warning("rejected a connection from=%s: %s", self.name, error)
             return False
         return True
 
@@ -128,7 +128,7 @@ class Inbound:
         return self._ended
 
     def flush(self) -> None:
-        """Send the answers that have no unanswered request before them."""
+        """Send the responses that are ready, in request order, up to the first request without a response."""
         with self._lock:
             while self._line:
                 pending = self._line[0]
@@ -146,7 +146,7 @@ class Inbound:
                 return self.connection.receive(self._transport._timeout)
             except TimeoutError as error:
                 if in_message:
-                    raise MalformedError(f"half a message, and {error}") from error
+                    raise MalformedError(f"incomplete message: {error}") from error
 
     def _enqueue(self, call: Call, size_bytes: int) -> _Pending:
         pending = _Pending(self, call, size_bytes)
@@ -156,13 +156,13 @@ class Inbound:
         return pending
 
     def _hand_over(self, call: Call, fields: Fields) -> None:
-        """Give a request to the handler, which answers when it likes."""
+        """Decode a request and pass it to the handler, which responds asynchronously."""
         size_bytes = self._reader.message_bytes
         pending = self._enqueue(call, size_bytes)
         try:
             request = call.decode_request(fields)
         except TransportError as error:
-            pending.respond(TransportError(f"{call.name}: {error}"))
+            pending.respond(TransportError(f"invalid {call.name} request: {error}"))
             return
         self._transport._deliver(call.name, IncomingRpc(request, pending.respond, size_bytes, self.is_ended))
 
@@ -180,7 +180,7 @@ class Inbound:
         return len(self._line) >= _MAX_UNANSWERED or self._line_bytes >= _MAX_UNANSWERED_BYTES
 
     def _take_snapshot(self, fields: Fields) -> bool:
-        """Let the handler read the bytes that follow; False: no other request can follow them."""
+        """Pass the snapshot that follows to the handler, and return whether the connection can be reused."""
         body = Body(self.connection, self._reader, size_of_snapshot(fields))
         pending = self._enqueue(INSTALL_SNAPSHOT, 0)
         try:
@@ -188,7 +188,7 @@ class Inbound:
         finally:
             self._transport._snapshots.drop(body)
         if not takes_early_answer(fields):
-            body.drain()  # it listens only once it has sent everything
+            body.drain()  # This sender reads the response only after it has sent all data.
         if body.broken:
             return False
         pending.respond(answer)
@@ -200,7 +200,7 @@ class Inbound:
         try:
             request = decode_install_snapshot(fields)
             if not self._transport._snapshots.admit(body):
-                return TransportError(f"{MAX_INBOUND_SNAPSHOTS} snapshots are coming in")
+                return TransportError(f"too many inbound snapshots (limit: {MAX_INBOUND_SNAPSHOTS})")
             self._transport._snapshots.name(body, request.header.id)
         except RaftError as error:
             return error
@@ -208,7 +208,7 @@ class Inbound:
 
 
 class Body:
-    """The bytes of a snapshot, bare on the connection; a ``SnapshotSource`` for the handler."""
+    """A ``SnapshotSource`` for the unframed snapshot data that follows an InstallSnapshot request."""
 
     def __init__(self, connection: Connection, reader: MessageReader, size: int) -> None:
         self.left = size
@@ -221,7 +221,7 @@ class Body:
     def read(self, max_bytes: int) -> bytes:
         """See ``SnapshotSource.read``."""
         if max_bytes < 1:
-            raise ValueError(f"max_bytes={max_bytes}: read at least one byte")
+            raise ValueError(f"max_bytes must be at least 1, got {max_bytes}")
         return self._read(max_bytes, PATIENCE_SECONDS)
 
     def _read(self, max_bytes: int, patience: float) -> bytes:
@@ -239,19 +239,19 @@ class Body:
             self.broken = True
             self._why = self._why or reason
             raise TransportError(
-                f"the snapshot's stream broke after {self._size - self.left} of {self._size} bytes: {self._why}"
+                f"snapshot stream failed after {self._size - self.left} of {self._size} bytes: {self._why}"
             )
         self.left -= len(data)
         return data
 
     def drain(self, patience: float = PATIENCE_SECONDS) -> None:
-        """Read what is left, for the sake of the sender."""
+        """Read and discard the remaining data, so that the sender can finish writing."""
         with suppress(TransportError):
             while self._read(_DRAIN_BYTES, patience):
                 pass
 
     def end(self) -> None:
-        self.fail(TransportError("other senders need the room"))
+        self.fail(TransportError("too many inbound snapshots"))
 
     def fail(self, error: RaftError) -> None:
         self._why = str(error)

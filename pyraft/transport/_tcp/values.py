@@ -1,4 +1,4 @@
-"""The single values of Go's msgpack, times among them, and how a field of a message is read and judged."""
+"""Encoding of scalars, timestamps and headers in hashicorp/raft's msgpack format, and validated field access."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ...errors import TransportError
 from ...messages import RequestPreVoteRequest, RequestVoteRequest, RpcHeader
 
 _LONGEST_NAMES = 4096
-"""Bytes of a server's id and address together."""
+"""The maximum combined size in bytes of a server's ID and address."""
 _LARGEST_INT = 2**63 - 1
 _LARGEST_UINT = 2**64 - 1
 
@@ -24,19 +24,19 @@ _KEPT_PACKER_BYTES = 1024 * 1024
 
 
 def pack(value: Any) -> bytes:
-    # A packer is dear to make, and must not be used by two threads at once.
+    # Packers are pooled, because they are expensive to create and not thread-safe.
     try:
         packer = _packers.pop()
     except IndexError:
         packer = msgpack.Packer(use_bin_type=False)
     packed: bytes = packer.pack(value)
-    if len(packed) <= _KEPT_PACKER_BYTES:  # its buffer never shrinks
+    if len(packed) <= _KEPT_PACKER_BYTES:  # A packer's buffer never shrinks, so discard large ones.
         _packers.append(packer)
     return packed
 
 
 def pack_int(value: int) -> bytes:
-    """A number of one of Go's signed types; those above 127 are written otherwise than unsigned ones."""
+    """Encode a signed Go integer, whose encoding differs from the unsigned one for values above 127."""
     if 0 <= value <= 127:
         return bytes((value,))
     for code, form, bits in ((b"\xd0", ">b", 7), (b"\xd1", ">h", 15), (b"\xd2", ">i", 31)):
@@ -64,14 +64,14 @@ def number_in(fields: Fields, name: bytes) -> int:
     if value is None:
         return 0
     if type(value) is not int or not 0 <= value <= _LARGEST_UINT:
-        raise TransportError(f"{name.decode()} is {value!r:.60}, and should be a number")
+        raise TransportError(f"{name.decode()} must be an unsigned integer, got {value!r:.60}")
     return value
 
 
 def truth_in(fields: Fields, name: bytes) -> bool:
     value = fields.get(name, False)
     if value is not None and not isinstance(value, bool):
-        raise TransportError(f"{name.decode()} is {value!r:.60}, and should be true or false")
+        raise TransportError(f"{name.decode()} must be a boolean, got {value!r:.60}")
     return bool(value)
 
 
@@ -80,31 +80,35 @@ def bytes_in(fields: Fields, name: bytes) -> bytes:
     if value is None:
         return b""
     if not isinstance(value, bytes):
-        raise TransportError(f"{name.decode()} is {value!r:.60}, and should be bytes")
+        raise TransportError(f"{name.decode()} must be bytes, got {value!r:.60}")
     return value
 
 
 def header_in(fields: Fields, sender: bytes = b"") -> RpcHeader:
-    """Who sent it; older servers name only an address, some only in the field ``sender``."""
+    """Return the RPC header in ``fields``.
+
+    Older servers send no ID, and some send their address only in the field named by ``sender``.
+    """
     version = fields.get(b"ProtocolVersion") or 0
     if type(version) is not int or abs(version) > _LARGEST_INT:
-        raise TransportError(f"ProtocolVersion is {version!r:.60}, and should be a number")
+        raise TransportError(f"ProtocolVersion must be an integer, got {version!r:.60}")
     addr = bytes_in(fields, b"Addr") or (bytes_in(fields, sender) if sender else b"")
     return header_of(bytes_in(fields, b"ID") or addr, addr, version)
 
 
 @lru_cache(maxsize=256)
 def header_of(id_: bytes, addr: bytes, protocol_version: int) -> RpcHeader:
-    if len(id_) + len(addr) > _LONGEST_NAMES:  # they are kept, and a peer could send others each time
-        raise TransportError(f"the sender's id and address have {len(id_) + len(addr)} bytes")
+    # Headers are cached, and a peer could send a new one each time.
+    if len(id_) + len(addr) > _LONGEST_NAMES:
+        raise TransportError(f"the sender's ID and address are too long: {len(id_) + len(addr)} bytes")
     try:
         return RpcHeader(id_.decode(), addr.decode(), protocol_version)
     except UnicodeDecodeError as error:
-        raise TransportError(f"the sender's id or address is not UTF-8: {error}") from error
+        raise TransportError(f"the sender's ID or address is not UTF-8: {error}") from error
 
 
 _GO_EPOCH = 62_135_596_800
-"""Seconds from the year 1, where Go's time begins, to 1970."""
+"""Seconds from Go's zero time, in year 1, to the Unix epoch."""
 _TIME = struct.Struct(">BqIh")
 _UTC = -1
 _GO_ZERO_TIME = _TIME.pack(1, 0, 0, _UTC)
@@ -112,13 +116,13 @@ _GO_ZERO_TIME = _TIME.pack(1, 0, 0, _UTC)
 
 @lru_cache(maxsize=256)
 def encode_time(appended_at: int) -> bytes:
-    """Go's 15 bytes for an instant in nanoseconds since 1970; 0 is Go's time of which nothing is known."""
+    """Encode nanoseconds since the Unix epoch as Go's 15-byte timestamp. 0 becomes Go's zero time."""
     if appended_at == 0:
         return _GO_ZERO_TIME
     seconds, nanos = divmod(appended_at, 1_000_000_000)
     try:
         return _TIME.pack(1, seconds + _GO_EPOCH, nanos, _UTC)
-    except struct.error:  # in no time that Go could tell
+    except struct.error:  # Out of range for Go's timestamp.
         return _GO_ZERO_TIME
 
 
@@ -129,12 +133,13 @@ def decode_time(value: Any) -> int:
         return 0
     if isinstance(value, msgpack.Timestamp):
         return _nanoseconds(value)
-    raise TransportError(f"AppendedAt is {value!r:.60}, and should be a time")
+    raise TransportError(f"AppendedAt must be a timestamp, got {value!r:.60}")
 
 
 @lru_cache(maxsize=256)
 def decode_time_bytes(value: bytes) -> int:
-    if len(value) in (15, 16) and value[0] in (1, 2):  # 2: the zone in seconds, which tells nothing new
+    # Version 2 only adds seconds to the zone offset, which is ignored.
+    if len(value) in (15, 16) and value[0] in (1, 2):
         _, seconds, nanos, _ = _TIME.unpack(value[:15])
         if seconds == 0 and nanos == 0:
             return 0
@@ -143,7 +148,7 @@ def decode_time_bytes(value: bytes) -> int:
     try:
         return _nanoseconds(msgpack.Timestamp.from_bytes(value))
     except ValueError as error:
-        raise TransportError(f"AppendedAt is {value!r:.60}, and should be a time") from error
+        raise TransportError(f"AppendedAt must be a timestamp, got {value!r:.60}") from error
 
 
 def _nanoseconds(stamp: Any) -> int:
@@ -151,7 +156,7 @@ def _nanoseconds(stamp: Any) -> int:
 
 
 def lineage_in(request: RequestVoteRequest | RequestPreVoteRequest) -> dict[str, bytes]:
-    """A key that only pyraft has."""
+    """Return the ``Lineage`` key, a pyraft extension, or an empty dict if the request has no log checksum."""
     return {"Lineage": request.lineage} if request.lineage else {}
 
 
