@@ -139,7 +139,7 @@ def of_network(transport: Transport, error: OSError) -> TransportError:
 
 
 class PossibleProtocolMismatchError(Exception):
-    """Marks a failure that is typical of a peer with a different transport or TLS setting."""
+    """A marker for failures that are typical of a peer with a different transport or TLS setting."""
 
 
 class WrongServerError(TransportError):

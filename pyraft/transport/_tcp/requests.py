@@ -172,7 +172,7 @@ def encode_install_snapshot(request: InstallSnapshotRequest, takes_early_answer:
     """Encode an InstallSnapshot request, which the snapshot data follows.
 
     Args:
-        takes_early_answer: Whether to announce that the sender can read a response before it has sent the
+        early_response: Whether to announce that the sender can read a response before it has sent the
             last byte. Go servers ignore this.
 
     Raises:

@@ -115,7 +115,7 @@ def test_an_error_that_a_users_transport_lets_out_costs_no_server(monkeypatch, c
     with Cluster(settings=config(0.2)) as cluster, monkeypatch.context() as careless:
         careless.setattr(InmemTransport, "pipeline", refuse)
         former = cluster.start().leader()
-        said = "InmemTransport could not do it: ConnectionRefusedError('no route')"
+        said = "network error in InmemTransport: ConnectionRefusedError('no route')"
         eventually(lambda: said in caplog.text, "the log says why")
         careless.setattr(InmemTransport, "call", refuse)
         eventually(lambda: not is_leader(former), "nobody can lead")

@@ -215,9 +215,9 @@ def test_forgotten_and_unknown_tokens_are_no_longer_known(raft, client):
     client("Forget", token, pb.Empty)
     client("Forget", token, pb.Empty)
 
-    with pytest.raises(grpc.RpcError, match="is unknown"):
+    with pytest.raises(grpc.RpcError, match="unknown operation token"):
         client.wait_for(token)
-    with pytest.raises(grpc.RpcError, match="is unknown"):
+    with pytest.raises(grpc.RpcError, match="unknown operation token"):
         client.wait_for(pb.Future(operation_token="x" * 100_000))
 
 
@@ -225,14 +225,14 @@ def test_what_is_over_makes_room_and_what_goes_on_does_not(raft, client, monkeyp
     monkeypatch.setattr(admin, "_MAX_OPERATIONS", 3)
     tokens = [client("Barrier") for _ in range(3)]
 
-    with pytest.raises(grpc.RpcError, match="3 operations are under way"):
+    with pytest.raises(grpc.RpcError, match=r"too many pending operations \(limit: 3\)"):
         client("Barrier")
     assert len(raft.futures) == 3
 
     raft.futures[1].try_set_result(5)
     tokens.append(client("Barrier"))
 
-    with pytest.raises(grpc.RpcError, match="is unknown"):
+    with pytest.raises(grpc.RpcError, match="unknown operation token"):
         client.wait_for(tokens[1])
     for number in (0, 2, 3):
         raft.futures[number].try_set_result(5)
@@ -375,7 +375,7 @@ def test_only_so_many_watch_and_those_who_have_gone_make_room(raft, client, monk
     monkeypatch.setattr(leader_health, "_MAX_WATCHERS", 2)
     watching = [health(client, "Watch", timeout=None) for _ in range(2)]
     assert [next(one) for one in watching] == [NOT_SERVING] * 2
-    with pytest.raises(grpc.RpcError, match="2 clients are watching"):
+    with pytest.raises(grpc.RpcError, match=r"too many health watchers \(limit: 2\)"):
         next(health(client, "Watch"))
     watching[0].cancel()
 

@@ -58,7 +58,7 @@ def test_the_end_of_a_certificate_is_told_some_weeks_before_with_file_and_date(t
     assert ends in problems[0]
     assert str(tls.files[0]) in problems[0]
     runtime.ahead = (days + 1) * DAY
-    assert "ended on" in certificates.problems()[0]
+    assert "expired on" in certificates.problems()[0]
 
 
 class Echo:
@@ -139,7 +139,7 @@ def test_new_files_that_could_not_be_read_are_taken_once_they_can_be(tmp_path, t
     runtime.ahead = 10
     with trouble():
         assert certificates.current() is tls
-    assert "the old ones stay in force" in certificates.problems()[0]
+    assert "the old ones remain in use" in certificates.problems()[0]
 
     runtime.ahead = 20
     assert certificates.current().certificate == renewed.certificate
@@ -147,7 +147,7 @@ def test_new_files_that_could_not_be_read_are_taken_once_they_can_be(tmp_path, t
 
 
 def test_files_that_are_not_there_are_named(tmp_path):
-    with pytest.raises(ConfigError, match=r"no\.pem cannot be read: No such file"):
+    with pytest.raises(ConfigError, match=r"cannot read .*no\.pem: No such file"):
         Tls.from_files(tmp_path / "no.pem", tmp_path / "key.pem", tmp_path / "ca.pem")
 
 

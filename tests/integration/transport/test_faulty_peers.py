@@ -87,7 +87,7 @@ def test_a_server_that_answers_at_the_addresses_of_others_has_one_vote_only(capl
         caplog.clear()
         cluster.start()  # ...and now each answers at that of another
 
-        eventually(lambda: "where n3 should be" in caplog.text, "the log says who answers there")
+        eventually(lambda: "expected n3 at " in caplog.text, "the log says who answers there")
         assert RaftState.LEADER not in {member.raft.state for member in cluster.members.values()}
         assert {member.raft.term for member in cluster.members.values()} <= {1, 2}, "pre-votes fail, too"
 

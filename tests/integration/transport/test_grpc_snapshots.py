@@ -161,10 +161,10 @@ def test_bytes_in_the_first_message_count(make, handler):
                 grpc_codec.encode_snapshot_chunk(b"abcd"),
                 grpc_codec.encode_snapshot_chunk(b"ef"),
             ],
-            "announced end",
+            "more data than the declared size",
         ),
-        ([first(0), grpc_codec.encode_snapshot_chunk(b"a")], "announced end"),
-        ([first(5), b"\xff\xff\xff"], "no InstallSnapshotRequest"),
+        ([first(0), grpc_codec.encode_snapshot_chunk(b"a")], "more data than the declared size"),
+        ([first(5), b"\xff\xff\xff"], "failed to parse 3 bytes as InstallSnapshotRequest"),
     ],
 )
 def test_a_stream_that_is_not_what_it_announced_is_broken_for_the_handler(make, handler, messages, text):
@@ -182,7 +182,7 @@ def test_a_stream_that_is_not_what_it_announced_is_broken_for_the_handler(make, 
 def test_a_stream_without_a_good_beginning_never_reaches_the_handler(make, handler, messages):
     error = upload(make(handler), messages)
     assert error.code() is grpc.StatusCode.UNKNOWN
-    assert "InstallSnapshot: " in error.details()
+    assert "invalid InstallSnapshot request: " in error.details()
     assert handler.began.empty()
 
 
@@ -211,11 +211,11 @@ def test_a_handler_that_raises_what_it_should_not_is_an_error_that_says_so(make,
     handler.receive_snapshot = lambda request, source: 1 / 0
     with pytest.raises(TransportError, match="ZeroDivisionError"):
         send(make(), make(handler).local_address, 5, Zeros())
-    assert "the handler failed on InstallSnapshot" in caplog.text
+    assert "failed to handle InstallSnapshot" in caplog.text
 
 
 def test_an_impossible_size_is_refused_before_anything_is_sent(make, handler):
-    with pytest.raises(TransportError, match="cannot be"):
+    with pytest.raises(TransportError, match="invalid snapshot size"):
         send(make(), make(handler).local_address, -1, Zeros())
 
 
@@ -234,11 +234,11 @@ def test_only_so_many_snapshots_come_in_at_a_time(make, handler, monkeypatch):
             soon(partial(send, client, address, ENDLESS, Zeros(), is_over=over.is_set, header=header))
         )
         handler.began.get(timeout=10)
-    with pytest.raises(TransportError, match="2 snapshots are coming in"):
+    with pytest.raises(TransportError, match=r"too many inbound snapshots \(limit: 2\)"):
         send(client, server.local_address, 5, Zeros(), header=RpcHeader("server3", "x"))
     over.set()
     for outcome in started:
-        assert "no longer wanted" in str(outcome.get(timeout=10))
+        assert "the transfer was canceled" in str(outcome.get(timeout=10))
 
 
 def test_a_stream_that_never_begins_gives_way(make, handler, monkeypatch):
@@ -267,7 +267,7 @@ def test_a_newer_snapshot_of_the_same_sender_takes_over(make, handler):
     outcomes = [handler.outcomes.get(timeout=10) for _ in range(2)]
     assert bytes(5) in outcomes
     (broken,) = [one for one in outcomes if one != bytes(5)]
-    assert "a newer stream of a took over" in str(broken)
+    assert "replaced by a newer stream from a" in str(broken)
 
 
 def test_a_sender_that_falls_silent_is_given_up(make, handler, monkeypatch):
@@ -280,8 +280,8 @@ def test_a_sender_that_falls_silent_is_given_up(make, handler, monkeypatch):
         never.wait(20)
 
     outcome = soon(lambda: upload(server, messages()))
-    assert "nothing came for 0.05 s" in str(handler.outcomes.get(timeout=10))
-    assert "nothing came for 0.05 s" in outcome.get(timeout=10).details()
+    assert "no data received for 0.05 s" in str(handler.outcomes.get(timeout=10))
+    assert "no data received for 0.05 s" in outcome.get(timeout=10).details()
     never.set()
 
 
@@ -348,7 +348,7 @@ def test_a_receiver_that_is_frozen_is_noticed_for_want_of_progress(make, child):
     outcome = soon(lambda: send(make(), address, ENDLESS, Zeros(), timeout=1.5))
     assert process.stdout.readline() == "began\n"
     process.send_signal(signal.SIGSTOP)
-    assert "took no bytes for 1.5 s" in str(outcome.get(timeout=20))
+    assert "accepted no data for 1.5 s" in str(outcome.get(timeout=20))
 
 
 def test_a_sender_that_is_killed_ends_the_snapshot_at_once(make, child, handler):

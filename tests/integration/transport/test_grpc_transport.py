@@ -128,7 +128,7 @@ def test_an_unspecified_address_is_not_advertised(bind):
         assert int(port) > 0
     with closing(GrpcTransport("127.0.0.1:0", advertise="raft-1.example:7000")) as transport:
         assert transport.local_address == "raft-1.example:7000"
-    with pytest.raises(ConfigError, match="no address that others could call"):
+    with pytest.raises(ConfigError, match="wildcard address that peers cannot connect to"):
         GrpcTransport("127.0.0.1:0", advertise=bind)
 
 
@@ -392,13 +392,13 @@ def test_a_peer_that_answers_garbage(make, answer):
     try:
         peer, events = Server("b", f"127.0.0.1:{port}"), SimpleQueue()
         transport = make()
-        with pytest.raises(TransportError, match="the answer is"):
+        with pytest.raises(TransportError, match="invalid response"):
             transport.call(peer, VOTE, 10)
         pipeline = transport.pipeline(peer, events.put, events.put)
         pipeline.send(append(1))
         error = events.get(timeout=10)
         assert isinstance(error, TransportError)
-        assert "the answer is" in str(error)
+        assert "invalid response" in str(error)
     finally:
         foreign.stop(None)
 
@@ -434,7 +434,7 @@ def test_a_handler_that_raises_is_an_error_at_the_caller(make, caplog):
     for _ in range(2):
         with pytest.raises(TransportError, match="a bug"):
             client.call(peer, VOTE, 10)
-    assert "the handler failed" in caplog.text
+    assert "failed to handle" in caplog.text
 
 
 # ── streams ──
@@ -457,7 +457,7 @@ def test_a_newer_pipeline_of_a_server_ends_the_older(make):
     assert newer.get(timeout=10).last_log == 2
     error = older.get(timeout=10)
     assert isinstance(error, TransportError)
-    assert "a newer stream of a took over" in str(error)
+    assert "replaced by a newer stream from a" in str(error)
     stranger.send(append(3, header=RpcHeader("c", "c")))
     assert other.get(timeout=10).last_log == 3
     eventually(lambda: len(server._streams) == 2)
@@ -561,7 +561,7 @@ def test_a_server_serves_again_once_there_are_threads_again(make, monkeypatch):
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(server._runtime, "spawn", refuse)
-    with pytest.raises(TransportError, match="no answer within"):
+    with pytest.raises(TransportError, match="no response within"):
         client.call(peer_of(server), VOTE, 0.2)
     assert refused.is_set()
     monkeypatch.setattr(server._runtime, "spawn", spawn)
@@ -673,5 +673,5 @@ def test_tls_material_that_cannot_work_is_refused(authority):
     ours, foreign = authority("mine"), authority("yours")
     with pytest.raises(ConfigError, match="private_key is not PEM"):
         Tls(ours.certificate, b"secret", ours.ca)
-    with pytest.raises(ConfigError, match="do not belong together"):
+    with pytest.raises(ConfigError, match="do not match"):
         GrpcTransport("127.0.0.1:0", tls=Tls(ours.certificate, foreign.private_key, ours.ca))

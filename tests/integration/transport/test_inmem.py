@@ -184,7 +184,7 @@ def test_the_thread_of_delays_ends_with_the_last_transport(network):
 
 
 def test_an_address_is_taken_until_its_transport_closes(network, servers):
-    with pytest.raises(TransportError, match="n1 is taken"):
+    with pytest.raises(TransportError, match="n1 is already in use"):
         InmemTransport(network, "n1")
     servers["n1"].close()
     InmemTransport(network, "n1").close()
@@ -192,9 +192,11 @@ def test_an_address_is_taken_until_its_transport_closes(network, servers):
 
 def test_a_server_that_is_not_there_refuses_at_once(network, servers):
     began = time.monotonic()
-    with pytest.raises(TransportError, match="RequestVoteRequest to x at n9: nobody serves there"):
+    with pytest.raises(
+        TransportError, match="RequestVoteRequest to x at n9: no server is listening at this address"
+    ):
         servers["n1"].call(Server("x", "n9"), VOTE, 60)
-    with pytest.raises(TransportError, match="nobody serves there"):
+    with pytest.raises(TransportError, match="no server is listening at this address"):
         Stream(servers, dst="n9")
     assert time.monotonic() - began < 10
 

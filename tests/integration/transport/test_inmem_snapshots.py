@@ -70,7 +70,7 @@ def broken(servers):
 
 
 def test_nobody_there_is_an_error_that_names_the_peer(servers):
-    with pytest.raises(TransportError, match="snapshot to n9 at n9: nobody serves there"):
+    with pytest.raises(TransportError, match="snapshot to n9 at n9: no server is listening at this address"):
         send(servers, "n9")
 
 
@@ -100,7 +100,7 @@ def test_a_request_that_is_lost_never_reaches_the_handler(network, servers):
 def test_an_answer_that_is_lost_is_an_error(network, servers, answer):
     handler(servers).receive_snapshot = lambda request, source: answer
     network.drop(dst="n1")
-    with pytest.raises(TransportError, match="the answer was lost"):
+    with pytest.raises(TransportError, match="the response was lost"):
         send(servers)
 
 

@@ -167,7 +167,7 @@ def test_a_port_is_free_again_after_close_served_or_not(make):
 def test_an_unspecified_address_is_not_advertised(bind):
     with pytest.raises(ConfigError, match="advertise="):
         TcpTransport(bind)
-    with pytest.raises(ConfigError, match="no address that others could call"):
+    with pytest.raises(ConfigError, match="wildcard address that peers cannot connect to"):
         TcpTransport("127.0.0.1:0", advertise=bind)
     with closing(TcpTransport("0.0.0.0:0", advertise="127.0.0.1:0")) as transport:
         host, _, port = transport.local_address.rpartition(":")
@@ -231,7 +231,7 @@ def test_a_name_is_asked_for_once_however_many_attempts_wait_for_it(make, silent
     peer = Server("b", f"slow.test:{server.local_address.rpartition(':')[2]}")
     transport = make()
     for _ in range(5):
-        with pytest.raises(TransportError, match="no answer within"):
+        with pytest.raises(TransportError, match="no response within"):
             transport.call(peer, VOTE, 0.001)
     assert silent_name_server.asked == ["slow.test"]
 
@@ -325,7 +325,7 @@ def test_a_listener_that_cannot_accept_pauses_and_tries_again(make, caplog):
     assert make().call(peer_of(server), VOTE, 10) == GRANTED
     assert [pauses.get(timeout=1) for _ in range(3)] == [module._ACCEPT_AGAIN_SECONDS] * 3
     assert pauses.empty()
-    assert caplog.text.count("cannot accept a connection") == 3
+    assert caplog.text.count("failed to accept a connection") == 3
 
 
 # ── peers of another kind ──
@@ -357,7 +357,7 @@ def test_half_a_message_closes_the_connection_once_nothing_more_comes(make, capl
     with connect(server) as stranger:
         stranger.sendall(wire.encode_request(VOTE)[:-1])
         assert rest_of(stranger) == b""
-    assert "half a message" in caplog.text
+    assert "incomplete message" in caplog.text
     with connect(server) as stranger:
         stranger.sendall(b"\x01\x81\xa1x\xdb\x7f\xff\xff\xff")
         assert rest_of(stranger) == b""
@@ -394,7 +394,7 @@ def test_a_value_that_is_none_is_answered_by_an_error_and_the_connection_goes_on
         stranger.sendall(b"\x01" + tcp_values.pack({"Term": "seven"}) + wire.encode_request(VOTE))
         stream = tcp_reader.MessageReader(lambda _: stranger.recv(4096))
         stream.begin()
-        assert "RequestVote: Term is" in wire.read_answer(stream, wire.call_of(VOTE))
+        assert "invalid RequestVote request: Term must be" in wire.read_answer(stream, wire.call_of(VOTE))
         assert wire.read_answer(stream, wire.call_of(VOTE)) == GRANTED
 
 
@@ -423,7 +423,7 @@ def test_a_handler_that_raises_what_it_should_not_is_an_error_that_says_so(make,
     with pytest.raises(TransportError, match="oops 42"):
         client.call(peer_of(server), VOTE, 10)
     assert "oops 42" in caplog.text
-    with pytest.raises(TransportError, match="the handler failed on InstallSnapshot"):
+    with pytest.raises(TransportError, match="failed to handle InstallSnapshot"):
         client.install_snapshot(peer_of(server), snapshot(10), io.BytesIO(bytes(10)), 10, lambda: False)
 
 
@@ -459,7 +459,7 @@ def go_server():
 def test_a_go_server_does_not_know_our_calls(make, go_server, request_):
     peer, asked = go_server
     client = make()
-    with pytest.raises(UnsupportedProtocolError, match="does not know this call"):
+    with pytest.raises(UnsupportedProtocolError, match="does not support this RPC"):
         client.call(peer, request_, 10)
     assert len(asked) == 3  # twice, and whether it answers anything
     assert client.call(peer, VOTE, 10) == GRANTED
@@ -493,7 +493,7 @@ def test_a_go_server_is_not_asked_over_and_over_what_it_does_not_know(make, go_s
     client = make()
 
     def ask(request_=READ_INDEX):
-        with pytest.raises(UnsupportedProtocolError, match="does not know this call"):
+        with pytest.raises(UnsupportedProtocolError, match="does not support this RPC"):
             client.call(peer, request_, 10)
         return len(asked)
 
@@ -508,7 +508,7 @@ def test_an_older_server_that_does_not_know_questions_is_still_asked_for_its_rea
     client, peer = make(), peer_of(make(Answering()))
     for _ in range(2):
         client._connect(peer).hung_up_on(wire.call_of(AskRequest(HEADER, "b")))
-    with pytest.raises(UnsupportedProtocolError, match="as it showed before"):
+    with pytest.raises(UnsupportedProtocolError, match="according to earlier attempts"):
         client.call(peer, AskRequest(HEADER, "b", b"?"), 10)
     assert not client._connect(peer).is_stranger_to(wire.call_of(READ_INDEX))
 
@@ -531,7 +531,7 @@ def test_a_question_on_which_the_connection_breaks_is_not_asked_twice(make):
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
         peer = Server("b", f"127.0.0.1:{listener.getsockname()[1]}")
-        with pytest.raises(TransportError, match="may have been heard") as lost:
+        with pytest.raises(TransportError, match="may or may not have been delivered") as lost:
             make().call(peer, AskRequest(HEADER, "b", b"pay"), 10)
         thread.join(10)
     assert not isinstance(lost.value, NotDeliveredError | UnsupportedProtocolError)
@@ -562,7 +562,7 @@ def test_a_server_that_started_again_is_asked_at_once(make):
 
 def test_a_go_server_older_than_pre_votes_does_not_know_them(make, go_server):
     peer, asked = go_server
-    with pytest.raises(UnsupportedProtocolError, match="does not know this call"):
+    with pytest.raises(UnsupportedProtocolError, match="does not support this RPC"):
         make().call(peer, RequestPreVoteRequest(HEADER, 7, 3, 2), 10)
     assert asked == [4, 4]
 
@@ -589,7 +589,7 @@ def test_an_answer_that_is_none_closes_the_connection(make):
 
             thread = threading.Thread(target=answer, daemon=True)
             thread.start()
-            with pytest.raises(TransportError, match="the answer is"):
+            with pytest.raises(TransportError, match="invalid response"):
                 make().call(peer, VOTE, 10)
             thread.join(10)
 
@@ -608,7 +608,7 @@ def test_a_peer_that_says_nothing_ends_a_pipeline(make, silent):
     events = SimpleQueue()
     pipeline = make(timeout=0.2).pipeline(silent, events.put, events.put)
     pipeline.send(append(1))
-    assert re.search("no (answer within 0.2 s|connection in time)", str(events.get(timeout=30)))
+    assert re.search("no response within 0.2 s|connection timed out", str(events.get(timeout=30)))
     with pytest.raises(TransportError):
         pipeline.send(append(2))
 
@@ -636,7 +636,7 @@ def test_a_call_ends_at_its_deadline_though_the_peer_takes_no_bytes(make, silent
 
     threading.Thread(target=ask, daemon=True).start()
 
-    assert "no answer within 0.2 s" in str(outcomes.get(timeout=15))
+    assert "no response within 0.2 s" in str(outcomes.get(timeout=15))
 
 
 def test_an_idle_pipeline_stays(make, silences):
@@ -773,7 +773,7 @@ def test_a_newer_snapshot_of_the_same_sender_takes_over(make):
         eventually(lambda: len(server._snapshots) == 1)
         second.sendall(tcp_requests.encode_install_snapshot(snapshot(1)) + b"x")
         assert second.recv(1000)
-        assert "took over" in str(outcomes.get(timeout=10))
+        assert "replaced by a newer stream" in str(outcomes.get(timeout=10))
 
 
 def test_a_sender_that_falls_silent_is_given_up(make, monkeypatch):
@@ -815,7 +815,7 @@ def test_mutual_tls(make, authority, caplog):
         assert isinstance(errors.get(timeout=10), TransportError)
         with pytest.raises(TransportError):
             refused.install_snapshot(peer, snapshot(9), io.BytesIO(bytes(9)), 10, lambda: False)
-    assert caplog.text.count("refused a connection from=") >= 3
+    assert caplog.text.count("rejected a connection from=") >= 3
     assert make(tls=ours).call(peer, VOTE, 10) == GRANTED
     eventually(lambda: len(server._inbound) <= 2)
 
@@ -877,7 +877,7 @@ def test_what_is_no_tls_is_refused_with_a_line_in_the_log(make, authority, caplo
             stranger.sendall(garbage)
         rest_of(stranger)
     eventually(lambda: not len(server._inbound))
-    assert "refused a connection from=" in caplog.text
+    assert "rejected a connection from=" in caplog.text
 
 
 def test_tls_material_that_cannot_work_is_refused(authority):
@@ -887,7 +887,7 @@ def test_tls_material_that_cannot_work_is_refused(authority):
         Tls(ours.certificate, ours.private_key, b"-----BEGIN NOTHING-----"),
         Tls(ours.certificate, b"-----BEGIN \xff", ours.ca),
     ):
-        with pytest.raises(ConfigError, match="do not belong together"):
+        with pytest.raises(ConfigError, match="do not match"):
             TcpTransport("127.0.0.1:0", tls=tls)
 
 

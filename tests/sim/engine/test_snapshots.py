@@ -153,14 +153,14 @@ def test_a_slow_receiver_is_given_all_the_time_it_needs():
 
 def test_a_receiver_that_reads_nothing_is_given_the_timeout():
     world = World(pause=100.0).send(timeout=3.0).after(20)
-    assert "took no bytes for 3 s" in str(world.outcome)
+    assert "accepted no data for 3 s" in str(world.outcome)
     assert 3.0 <= world.took < 3.5
 
 
 def test_an_answer_may_come_ten_timeouts_after_the_last_byte():
     assert World(pause_at_end=29.0).send(timeout=3.0).after(40).outcome == ANSWER
     world = World(pause_at_end=31.0).send(timeout=3.0).after(40)
-    assert "no answer within 30 s" in str(world.outcome)
+    assert "no response within 30 s" in str(world.outcome)
 
 
 @pytest.mark.parametrize("receiving", [{"pause": 100.0}, {"pause_at_end": 100.0}])
@@ -169,7 +169,7 @@ def test_what_is_over_ends_within_a_moment(receiving):
     assert world.outcome is None
     world.is_over = True
     world.after(0.2)
-    assert "no longer wanted" in str(world.outcome)
+    assert "the transfer was canceled" in str(world.outcome)
 
 
 def test_a_sender_that_falls_silent_is_given_up():
@@ -181,7 +181,7 @@ def test_a_sender_that_falls_silent_is_given_up():
     assert world.handler.outcomes == []
     world.after(2)
     (outcome,) = world.handler.outcomes
-    assert f"nothing came for {PATIENCE_SECONDS:g} s" in str(outcome)
+    assert f"no data received for {PATIENCE_SECONDS:g} s" in str(outcome)
 
 
 # ── what breaks ──
@@ -189,7 +189,7 @@ def test_a_sender_that_falls_silent_is_given_up():
 
 def test_a_source_that_ends_early_is_no_snapshot():
     world = World().send(size=len(DATA) + 1).after(5)
-    assert "ends before" in str(world.outcome)
+    assert "shorter than its declared size" in str(world.outcome)
     (outcome,) = world.handler.outcomes
     assert isinstance(outcome, TransportError)
 

@@ -207,15 +207,15 @@ def announced(**fields):
     ("data", "text"),
     [
         (announced(size=-1), "-1 bytes"),
-        (announced(size=2**63 - 1), "cannot be"),
+        (announced(size=2**63 - 1), "invalid snapshot size"),
         (announced(configuration=b"\x81"), "failed to decode configuration"),
         (announced(configuration=b""), "failed to decode configuration"),
         (announced(snapshot_version=0, peers=b""), "failed to decode peers"),
         (announced(snapshot_version=0, peers=b"\xa2a1"), "failed to decode peers"),
         (announced(snapshot_version=0, peers=b"\x92\xa2a1\x07"), "failed to decode peers"),
         (announced(snapshot_version=0, peers=b"\x91\xa1\xff"), "failed to decode peers"),
-        (announced(snapshot_version=2), "unknown version 2.*update"),
-        (announced(snapshot_version=-1), "unknown version -1"),
+        (announced(snapshot_version=2), "unknown snapshot version 2.*upgrade"),
+        (announced(snapshot_version=-1), "unknown snapshot version -1"),
         (b"\xff", "InstallSnapshotRequest"),
     ],
 )
@@ -226,7 +226,7 @@ def test_what_cannot_be_a_snapshot_is_a_transport_error_that_says_why(data, text
 
 @pytest.mark.parametrize("size", [-1, 2**61, 2**64])
 def test_a_snapshot_of_an_impossible_size_is_not_sent(size):
-    with pytest.raises(TransportError, match="cannot be"):
+    with pytest.raises(TransportError, match="invalid snapshot size"):
         wire_snapshots.encode_install_snapshot(InstallSnapshotRequest(HEADER, 3, 12, 2, MEMBERS, 4, size))
 
 
@@ -311,7 +311,7 @@ def test_the_sender_falls_back_to_its_address():
 
 def test_an_entry_of_an_unknown_type_is_a_transport_error_that_says_what_to_do():
     data = APPEND.encode_request(AppendEntriesRequest(HEADER, 3, entries=(Log(encoded=b"\x08\x01\x18\x09"),)))
-    with pytest.raises(TransportError, match=r"unknown type 9.*update"):
+    with pytest.raises(TransportError, match=r"unknown entry type 9.*upgrade"):
         APPEND.decode_request(data)
 
 

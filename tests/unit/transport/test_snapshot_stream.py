@@ -45,14 +45,14 @@ def test_more_than_was_announced_is_refused():
     end = receiver(7, b"abcdefg", b"h")
     end.close()
     assert end.read(10) == b"abcdefg"
-    with pytest.raises(TransportError, match="goes on after its announced end"):
+    with pytest.raises(TransportError, match="more data than the declared size"):
         end.read(10)
 
 
 def test_all_bytes_without_an_end_are_not_complete_yet():
     end = receiver(3, b"abc")
     assert end.read(10) == b"abc"
-    with pytest.raises(TransportError, match=r"nothing came for 0\.01 s"):
+    with pytest.raises(TransportError, match=r"no data received for 0\.01 s"):
         end.read(10)
 
 
@@ -83,5 +83,5 @@ def test_a_reader_that_waits_is_woken_by_bytes():
 
 
 def test_reading_nothing_is_refused_because_it_would_look_like_the_end():
-    with pytest.raises(ValueError, match="max_bytes=0"):
+    with pytest.raises(ValueError, match="max_bytes must be at least 1, got 0"):
         receiver(2, b"ab").read(0)

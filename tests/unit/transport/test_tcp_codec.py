@@ -408,7 +408,7 @@ def test_garbage_is_refused(data, step):
 def test_a_request_that_ends_early_is_refused(name):
     data = GOLDEN[f"{name}_request"].removesuffix(b"hello world")
     for end in range(1, len(data)):
-        with pytest.raises(tcp_reader.MalformedError, match="it ends after"):
+        with pytest.raises(tcp_reader.MalformedError, match="message truncated after"):
             wire.read_request(reader(data[:end]))
 
 
@@ -436,7 +436,7 @@ def test_two_gigabytes_cost_no_more_than_one_message_may(announces):
     tracemalloc.start()
     stream = tcp_reader.MessageReader(fill, max_message_bytes=1 << 20)
     stream.begin()
-    with pytest.raises(tcp_reader.MalformedError, match="more than 1048576 bytes"):
+    with pytest.raises(tcp_reader.MalformedError, match="exceeds the limit of 1048576 bytes"):
         wire.read_request(stream)
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
@@ -478,9 +478,9 @@ def test_small_entries_without_end_are_cut_off():
 
 def test_a_snapshot_of_an_impossible_size_is_refused():
     for size in (2**60 + 1, LARGEST):
-        with pytest.raises(tcp_reader.MalformedError, match="cannot be"):
+        with pytest.raises(tcp_reader.MalformedError, match="invalid snapshot size"):
             msgpack_requests.size_of_snapshot({b"Size": size})
-    with pytest.raises(TransportError, match="unknown version 2"):
+    with pytest.raises(TransportError, match="unknown snapshot version 2"):
         msgpack_requests.decode_install_snapshot({b"SnapshotVersion": 2})
     with pytest.raises(TransportError, match="failed to decode configuration"):
         msgpack_requests.decode_install_snapshot({b"SnapshotVersion": 1, b"Configuration": b"\xc1"})
