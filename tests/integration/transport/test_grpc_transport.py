@@ -188,7 +188,7 @@ FROZEN_SERVER = """
 import sys
 sys.path.insert(0, {root!r})
 from pyraft.transport import GrpcTransport
-from tests.transport.test_grpc_transport import Answering
+from tests.integration.transport.test_grpc_transport import Answering
 transport = GrpcTransport("127.0.0.1:0")
 transport.serve(Answering())
 print(transport.local_address, flush=True)
@@ -614,7 +614,7 @@ import sys
 sys.path.insert(0, {root!r})
 from pyraft.configuration import Server
 from pyraft.transport import GrpcTransport
-from tests.transport.test_grpc_transport import Answering, Keeping, VOTE, append
+from tests.integration.transport.test_grpc_transport import Answering, Keeping, VOTE, append
 import threading
 server, stuck, client = GrpcTransport("127.0.0.1:0"), GrpcTransport("127.0.0.1:0"), GrpcTransport("127.0.0.1:0")
 server.serve(Answering())

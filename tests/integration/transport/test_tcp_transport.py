@@ -653,7 +653,7 @@ CHILD = """
 import sys
 sys.path.insert(0, {root!r})
 from pyraft.transport import TcpTransport, Tls
-from tests.transport.test_tcp_transport import *
+from tests.integration.transport.test_tcp_transport import *
 transport = TcpTransport("127.0.0.1:0")
 handler = Answering()
 transport.serve(handler)
