@@ -130,12 +130,12 @@ class InmemPipeline(AppendPipeline):
             if not self._ended:
                 target._receive(request, respond, lambda: self._ended)
 
-        def respond(answer: Response | RaftError) -> None:
+        def respond(response: Response | RaftError) -> None:
             self._reply_due = network._convey(
                 target.local_address,
                 source.local_address,
-                answer,
-                partial(self._answered, slot, answer),
+                response,
+                partial(self._answered, slot, response),
                 partial(self.fail, "a response was lost"),
                 self._reply_due,
             )
@@ -273,8 +273,8 @@ class InmemSnapshot:
         except RaftError as error:
             answer = error
         except Exception as error:
-            _log.exception("the handler at %s failed", target.local_address)
-            answer = TransportError(f"the handler at {target.local_address} failed: {error!r}")
+            _log.exception("failed to handle a snapshot at %s", target.local_address)
+            answer = TransportError(f"failed to handle a snapshot at {target.local_address}: {error!r}")
         self._source._network._convey(
             target.local_address,
             self._source.local_address,

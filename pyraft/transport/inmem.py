@@ -271,9 +271,9 @@ class InmemTransport(Transport):
             elif target._try_enter(call):
                 target._receive(request, respond, lambda: call.outcome is not None)
 
-        def respond(answer: Response | RaftError) -> None:
+        def respond(response: Response | RaftError) -> None:
             self._network._convey(
-                peer.address, self._address, answer, partial(call.finish, answer), lose=None
+                peer.address, self._address, response, partial(call.finish, response), lose=None
             )
 
         try:
@@ -365,8 +365,8 @@ class InmemTransport(Transport):
         try:
             handler.receive(IncomingRpc(request, respond, _size_of(request), is_abandoned))
         except Exception as error:  # A bug in the handler must not kill the caller's thread.
-            _log.exception("the handler at %s failed", self._address)
-            respond(TransportError(f"the handler at {self._address} failed: {error!r}"))
+            _log.exception("failed to handle a request at %s", self._address)
+            respond(TransportError(f"failed to handle a request at {self._address}: {error!r}"))
 
 
 def _size_of(request: Request) -> int:

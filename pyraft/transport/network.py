@@ -128,8 +128,8 @@ class NetworkTransport(Transport, Generic[C]):
                 connections = self._peers[peer.address] = self._new_connections(peer.address)
             connections.used_at = now
             unused = self._take_unused(now)
-        for each in unused:
-            each.close()
+        for idle in unused:
+            idle.close()
         return connections
 
     def _take_unused(self, now: float) -> list[C]:

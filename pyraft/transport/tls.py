@@ -230,8 +230,8 @@ class Period(NamedTuple):
     @property
     def soon(self) -> int:
         """The number of seconds before expiry at which warnings start."""
-        lasts = self.ends - self.begins
-        return lasts // 4 if lasts <= _SHORT_LIVED_DAYS * _DAY else _SOON_DAYS * _DAY
+        lifetime = self.ends - self.begins
+        return lifetime // 4 if lifetime <= _SHORT_LIVED_DAYS * _DAY else _SOON_DAYS * _DAY
 
 
 class Identity(NamedTuple):
@@ -314,7 +314,7 @@ class Certificates:
             periods = list(_periods(pem))
             if not periods:
                 continue
-            period = pick(periods, key=lambda one: one.ends)
+            period = pick(periods, key=lambda period: period.ends)
             left = period.ends - today
             if left > period.soon:
                 continue
@@ -387,5 +387,5 @@ def _time(der: bytes, at: int) -> tuple[int, str, int]:
     if tag == 0x17:  # UTCTime has a two-digit year.
         text = ("19" if text[:2] >= "50" else "20") + text
     year = int(text[:4])
-    month, day, hour, minute, second = (int(text[place : place + 2]) for place in range(4, 14, 2))
+    month, day, hour, minute, second = (int(text[i : i + 2]) for i in range(4, 14, 2))
     return timegm((year, month, day, hour, minute, second)), f"{text[:4]}-{text[4:6]}-{text[6:8]}", end

@@ -204,7 +204,7 @@ def check_caller(caller_filter: CallerFilter | None, context: grpc.ServicerConte
 
 
 def takes_early_answer(context: grpc.ServicerContext) -> bool:
-    return any(tuple(one) == TAKES_EARLY_ANSWER for one in context.invocation_metadata())
+    return any(tuple(item) == TAKES_EARLY_ANSWER for item in context.invocation_metadata())
 
 
 def why_not_bound(host: str, port: int) -> str | None:

@@ -80,9 +80,8 @@ def encode_append_entries(request: AppendEntriesRequest) -> bytes:
     )
 
 
-_APPEND_MAPS = tuple(
-    bytes((size,)) + pack("Addr") for size in (0x89, 0x8A, 0x8B)
-)  # Indexed by the number of extension keys present.
+# The start of the map, indexed by the number of extension keys present.
+_APPEND_MAPS = tuple(bytes((size,)) + pack("Addr") for size in (0x89, 0x8A, 0x8B))
 _APPEND_LEASE, _APPEND_LINEAGE = pack("Lease"), pack("Lineage")  # Extension keys that only pyraft uses.
 _APPEND_ENTRIES, _APPEND_ID, _APPEND_LEADER, _APPEND_COMMIT, _APPEND_PREV_ENTRY, _APPEND_PREV_TERM = map(
     pack, ("Entries", "ID", "Leader", "LeaderCommitIndex", "PrevLogEntry", "PrevLogTerm")

@@ -23,9 +23,8 @@ if TYPE_CHECKING:
 
 def encode_append_response(response: AppendEntriesResponse) -> bytes:
     header = response.header
-    hint = (
-        {"HintIndex": response.hint_index, "HintTerm": response.hint_term} if response.hint_index else {}
-    )  # HintIndex, HintTerm and PromisedMs are pyraft extensions.
+    # HintIndex, HintTerm and PromisedMs are pyraft extensions.
+    hint = {"HintIndex": response.hint_index, "HintTerm": response.hint_term} if response.hint_index else {}
     promised = {"PromisedMs": response.promised_ms} if response.promised_ms else {}
     return pack(
         {
