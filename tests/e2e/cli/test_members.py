@@ -36,7 +36,7 @@ def test_an_address_at_which_another_member_answers_is_named(pair, monkeypatch):
     monkeypatch.setattr(cluster, "DEFAULT_SECONDS", 0.5)
     address = members["n2"].replace("127.0.0.1", "localhost")
     said = change("add", "n3", address, code=3)
-    assert f"n2 answers at {address}, where n3 should be" in said
+    assert f"expected n3 at {address}, but n2 responded" in said
     assert "Nothing was changed" in said
     assert "`pyraft members` says whether" in change("add", "n3", address, "--timeout", "0.1", code=4)
 

@@ -453,7 +453,7 @@ class Swapped(Cluster):
 def test_another_server_under_a_peers_address_is_not_that_peer(caplog):
     with leaves_no_thread(), Swapped(arrives=True) as cluster:
         cluster.start("n1", "n2")
-        eventually(lambda: "where n3 should be" in caplog.text, "it says who answers there")
+        eventually(lambda: "expected n3 at " in caplog.text, "it says who answers there")
         assert cluster.members["n1"].raft.last_index == 0
 
 

@@ -102,7 +102,7 @@ def test_the_file_that_cannot_be_used_is_named(homes):
         ({"certificate": home / "note"}, "--certificate '.*note' is not PEM"),
         ({"ca": first / "key.pem"}, "--ca '.*key.pem' holds no certificate"),
         ({"key": None}, "no private key in '.*cert.pem': name its file with --key"),
-        ({"key": second / "key.pem"}, "do not belong together"),
+        ({"key": second / "key.pem"}, "do not match"),
     ):
         with pytest.raises(End, match=said):
             command_context(first, **other)

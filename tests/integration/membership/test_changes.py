@@ -59,7 +59,7 @@ def test_a_server_that_stays_away_is_given_up_without_a_timeout_too():
     with Cluster(["n1"], settings=config(0.05)) as made:
         leader = made.start().leader()
 
-        with pytest.raises(EnqueueTimeoutError, match="nobody serves there"):
+        with pytest.raises(EnqueueTimeoutError, match="no server is listening at this address"):
             leader.raft.add_voter("n9", "n9.test:1").result(PATIENCE)
 
 

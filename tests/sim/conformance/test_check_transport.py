@@ -126,7 +126,7 @@ class RaisesTimeoutError(Broken):
         try:
             return super().call(peer, request, timeout)
         except TransportError as error:
-            if "no answer" in str(error):
+            if "no response" in str(error):
                 raise TimeoutError from error
             raise
 

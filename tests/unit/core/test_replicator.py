@@ -156,7 +156,7 @@ def test_the_word_of_another_server_at_the_peers_address_does_not_count(start, c
     replicator, facts = start(Misled())
 
     eventually(lambda: replicator._failures.in_a_row >= 2, "its answers are failures")
-    assert "n3 answers at n2.test:1, where n2 should be" in caplog.text
+    assert "expected n2 at n2.test:1, but n3 responded" in caplog.text
     assert not facts
     assert "n2" in replicator._transport.forgotten, "a new connection may lead to the right one"
 
