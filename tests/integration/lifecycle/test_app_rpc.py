@@ -92,7 +92,7 @@ def test_a_question_ends_at_its_deadline_and_only_so_many_are_under_way(cluster)
         return request
 
     leader.answer_with(think)
-    with pytest.raises(TransportError, match="no answer") as late:
+    with pytest.raises(TransportError, match="no response") as late:
         ask(follower, id, timeout=0.05)
     assert not isinstance(late.value, NotDeliveredError)
     assert inside.acquire(timeout=PATIENCE)
@@ -204,6 +204,6 @@ def test_a_server_of_go_over_grpc_does_not_know_questions():
     go.start()
     with Cluster(("n1",), over_grpc=True) as cluster:
         raft = cluster.start().leader().raft
-        with pytest.raises(UnsupportedProtocolError, match="does not know this call"):
+        with pytest.raises(UnsupportedProtocolError, match="does not support this RPC"):
             raft.ask("n2", b"?", PATIENCE, address=address).result(PATIENCE)
     go.stop(None).wait(PATIENCE)

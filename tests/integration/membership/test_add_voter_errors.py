@@ -35,8 +35,8 @@ def test_a_new_server_that_was_started_under_another_name_is_named(leader, call)
 
         text = reason(getattr(leader, call)("n4", new.status().address))
 
-    assert "node4 answers at" in text
-    assert "where n4 should be" in text
+    assert "but node4 responded" in text
+    assert "expected n4 at " in text
     assert leader.get_configuration().configuration.find("n4") is None
 
 

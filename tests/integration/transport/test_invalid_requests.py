@@ -73,10 +73,10 @@ def test_a_protocol_version_of_another_age_gets_gos_error(cluster, stranger, kee
     header = RpcHeader("n9", "10.0.0.9:7000", version)
 
     for request in requests(header, 99):
-        with pytest.raises(TransportError, match=f"it answered: {GOS_TEXT}$"):
+        with pytest.raises(TransportError, match=f"the peer returned an error: {GOS_TEXT}$"):
             stranger.call(peer, request, 30)
     offer = InstallSnapshotRequest(header, 99, 10, 9, Configuration((Server("n9", "a:1"),)), 1, 5)
-    with pytest.raises(TransportError, match=f"it answered: {GOS_TEXT}$"):
+    with pytest.raises(TransportError, match=f"the peer returned an error: {GOS_TEXT}$"):
         stranger.install_snapshot(peer, offer, BytesIO(b"12345"), 30, lambda: False)
 
 
