@@ -319,4 +319,4 @@ class _TransferWatch(NamedTuple):
 
 
 def _not_handed_over(why: str) -> Callable[[], RaftError]:
-    return lambda: TransferFailedError(f"leadership transfer failed: {why}")
+    return lambda: TransferFailedError(f"failed to transfer leadership: {why}")

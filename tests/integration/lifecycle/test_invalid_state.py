@@ -594,7 +594,7 @@ if child == 0:
             asyncio.run(wait())
             raise AssertionError("it was awaited")
         except WouldDeadlockError as error:
-            assert "wait there" in str(error), error
+            assert "Wait in the parent" in str(error), error
         raft.state, raft.stats(), raft.leader_id
         try:
             Raft.open(directory, id="n1", fsm=Gated(), {arguments})

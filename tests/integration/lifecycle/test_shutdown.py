@@ -116,7 +116,7 @@ def test_shutdown_resolves_what_is_in_flight_on_a_leader_without_a_quorum():
         for future in futures:
             error = future.exception(timeout=0)
             assert type(error) is LeadershipLostError
-            assert "may still be applied" in str(error)
+            assert "may still apply it" in str(error)
             assert future.index > 0
 
 
@@ -673,7 +673,7 @@ def test_a_main_thread_that_dies_resolves_everything_and_says_why(caplog):
         assert raft.wait_stopped(timeout=PATIENCE)
 
         assert type(raft.failure) is NodeFailedError
-        assert "the main thread of n1 died of ZeroDivisionError" in str(raft.failure)
+        assert "the main thread of n1 crashed with ZeroDivisionError" in str(raft.failure)
         assert type(raft.failure.__cause__) is ZeroDivisionError
         assert "an observer of the main thread" in caplog.text
         assert all(future.done() for future in futures)
@@ -686,7 +686,7 @@ def test_an_fsm_thread_that_dies_stops_the_server(caplog):
         raft._node.context.fsm._on_progress = lambda: 1 // 0
         raft.apply(b"x").exception(timeout=PATIENCE)
         assert raft.wait_stopped(timeout=PATIENCE)
-        assert "pyraft-n1-fsm died of ZeroDivisionError" in str(raft.failure)
+        assert "pyraft-n1-fsm crashed with ZeroDivisionError" in str(raft.failure)
 
 
 # -- hand-overs, with the bad interleaving forced ------------------------------------------------------

@@ -316,7 +316,7 @@ ON_A_REAL_DISK = """
 import subprocess, sys
 from pathlib import Path
 from pyraft import LeadershipLostError, RaftState, StoreFullError
-from tests.integration.clusters import PATIENCE, Cluster, config
+from tests.support.clusters import PATIENCE, Cluster, config
 
 root, role = Path(sys.argv[1]), sys.argv[2]
 def mount(id, options):

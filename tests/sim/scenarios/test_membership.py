@@ -170,7 +170,7 @@ def test_commands_are_refused_while_leadership_is_handed_to_a_server_that_is_cut
     refused = leader.raft.apply(encode_command("x", ("put", "refused")))
 
     assert isinstance(refused.exception(10), LeadershipTransferInProgressError)
-    assert "leadership transfer failed" in str(future.exception(10))
+    assert "failed to transfer leadership" in str(future.exception(10))
     put(cluster, "x", "2")
     assert cluster.leader() is leader
     cluster.check()

@@ -130,7 +130,7 @@ def test_a_leader_that_is_lost_with_its_restore_says_so_and_stops_when_it_meets_
     cluster.run_until(lambda: not old.is_serving)
 
     assert isinstance(old.raft.failure, CorruptStoreError)
-    assert "from outside" in str(old.raft.failure)
+    assert "fails during a restore" in str(old.raft.failure)
     assert get(cluster, "y") == "2"
     cluster.check()  # whose disk is replaced
     assert old.fsm.data == {"y": "2"}
@@ -154,7 +154,7 @@ def test_it_is_shown_the_end_of_a_log_that_is_still_shorter_than_its_own(start):
     cluster.heal()
 
     cluster.run_until(lambda: not old.is_serving)
-    assert "from outside" in str(old.raft.failure)
+    assert "fails during a restore" in str(old.raft.failure)
     cluster.check()
 
 
