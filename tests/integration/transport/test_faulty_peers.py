@@ -63,12 +63,12 @@ def test_a_majority_goes_on_without_a_bad_peer_and_says_which_it_is(kind, caplog
             leader = cluster.leader(among=["n1", "n2"])
             before = threading.active_count()
             cluster.write(20, among=["n1", "n2"])
-            eventually(lambda: "cannot reach peer=n3" in caplog.text, "the log says who is missing")
+            eventually(lambda: "failed to reach peer=n3" in caplog.text, "the log says who is missing")
             cluster.check_nothing_lost("n1", "n2")
 
             assert leader.raft.failure is None
             # Trying again and again piles up no threads.
-            failures = caplog.text.count("cannot reach peer=n3")
+            failures = caplog.text.count("failed to reach peer=n3")
             assert failures <= 4, "once per spell, not per try"
             assert threading.active_count() <= before + 10
         if not isinstance(bad, str):
@@ -100,7 +100,11 @@ def test_a_new_server_that_cannot_ask_its_peers_says_whom_it_waits_for(tmp_path,
     ):
         cluster.members["n3"] = Member("n3", "no-such-host.invalid:7000")
         cluster.start("n1", "n2")
-        for words in ("waiting to hear from 1 more of n3", "the disk is empty", "no-such-host.invalid:7000"):
+        for words in (
+            "waiting for responses from 1 more server(s), n3",
+            "the disk is empty",
+            "no-such-host.invalid:7000",
+        ):
             eventually(lambda words=words: words in caplog.text, f"the log says: {words}")
         with pytest.raises(TimeoutError, match="knows no leader"):
             cluster.members["n1"].raft.wait_for_leader(timeout=0.01)
