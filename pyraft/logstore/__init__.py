@@ -1,7 +1,7 @@
-"""Stores of the log and the ballot.
+"""Storage for the Raft log and the hard state (the current term and vote).
 
-``LMDBStore`` is for production, ``InmemStore`` for tests, ``LogCache`` goes in front of either.
-lmdb itself is imported only when somebody asks for LMDBStore.
+Use ``LMDBStore`` in production and ``InmemStore`` in tests. ``LogCache`` can wrap either. The ``lmdb``
+package is imported only when ``LMDBStore`` is first accessed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 __all__ = ["InmemStore", "LMDBStore", "LogCache", "LogStore", "StableStore"]
 
-if not TYPE_CHECKING:  # or a name that does not exist would be fine to a type checker
+if not TYPE_CHECKING:  # Hidden from type checkers, which would otherwise accept any attribute name.
 
     def __getattr__(name: str) -> object:
         if name == "LMDBStore":

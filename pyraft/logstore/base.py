@@ -1,4 +1,4 @@
-"""What a store of the log and of the ballot must do.  Users may bring their own."""
+"""The ``LogStore`` and ``StableStore`` interfaces, which applications can implement."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from ..log import Log
 
 
 class LogStore(ABC):
-    """One server's log.  One writer (the main thread), any number of reading threads.
+    """Durable storage for the log of one server.
 
-    When a method that changes something returns, the change survives a power cut.  When it
-    raises, either nothing has changed or the store refuses every later change (StorageError).
-    A read that meets a delete returns whole entries or raises LogNotFoundError.
+    One thread (the server's main thread) writes, and any number of threads read concurrently.
+
+    Once a write method returns, the change must survive a power failure. If it raises, either nothing has
+    changed or the store must reject every later write with StorageError. A read that races with a deletion
+    must return intact entries or raise LogNotFoundError.
 
     Attributes:
-        in_use_by: id of the server of this process that uses it, or None.
-        directory: where its files are, or None.  A server warns when the disk there is nearly full.
+        in_use_by: The ID of the server in this process that is using the store, or None.
+        directory: The directory that holds the store's files, or None. The server logs a warning when that
+            disk is nearly full.
     """
 
     in_use_by: str | None = None
@@ -26,44 +29,46 @@ class LogStore(ABC):
 
     @abstractmethod
     def first_index(self) -> int:
-        """Index of the oldest entry, 0 if the log is empty."""
+        """Return the index of the oldest entry, or 0 if the log is empty."""
 
     @abstractmethod
     def last_index(self) -> int:
-        """Index of the newest entry, 0 if the log is empty."""
+        """Return the index of the newest entry, or 0 if the log is empty."""
 
     @abstractmethod
     def get_log(self, index: int) -> Log:
-        """The entry at ``index``.
+        """Return the entry at ``index``.
 
         Raises:
-            LogNotFoundError: there is none.
-            CorruptStoreError: its bytes are damaged.
+            LogNotFoundError: There is no such entry.
+            CorruptStoreError: The stored entry is corrupt.
         """
 
     @abstractmethod
     def store_logs(self, logs: Sequence[Log]) -> None:
-        """Store ``logs`` (ascending indexes), replacing entries that have the same indexes.
+        """Store ``logs``, whose indexes must ascend, replacing any entries with the same indexes.
 
         Raises:
-            StorageError: disk full or failing; the server must stop, not retry.
+            StorageError: The disk is full or failing. The server must stop rather than retry.
         """
 
     @abstractmethod
     def delete_range(self, first: int, last: int) -> None:
-        """Drop the entries ``first`` to ``last``, both included, as one atomic step."""
+        """Atomically delete the entries from ``first`` to ``last``, inclusive."""
 
     def store_log(self, log: Log) -> None:
-        """Store one entry: a batch of one."""
+        """Store a single entry."""
         self.store_logs((log,))
 
     def get_logs(self, first: int, last: int, max_bytes: int) -> list[Log]:
-        """Entries from ``first`` on, at most to ``last`` (included).
+        """Return consecutive entries from ``first`` up to at most ``last``, inclusive.
 
-        At least one; no more once their data passes ``max_bytes``.
+        The result stops before the entry that would take the total size of the data and extensions over
+        ``max_bytes``, but always contains the first entry.
 
         Raises:
-            LogNotFoundError: ``first`` is not there, or a later one vanished meanwhile.
+            LogNotFoundError: The entry at ``first`` does not exist, or a later one was deleted during the
+                read.
         """
         logs: list[Log] = []
         size = 0
@@ -73,19 +78,19 @@ class LogStore(ABC):
             if not logs or size <= max_bytes:
                 logs.append(log)
             if size > max_bytes:
-                break  # whether there is another one is not asked any more
+                break  # Do not read the next entry, which may not exist.
         if not logs:
             raise LogNotFoundError(first)
         return logs
 
     def replace_suffix(self, logs: Sequence[Log]) -> None:
-        """Store ``logs`` and drop whatever stood at or after the first of them.
+        """Replace all entries from the first index in ``logs`` onward with ``logs``.
 
-        A store whose truncating and appending is not one atomic step may keep this default
-        only if it can lose no entry between the two: after a crash there, entries that this
-        server has acknowledged may be missing.  LMDBStore does both in one transaction.
+        The default implementation truncates and then appends. A crash between the two steps can lose entries
+        that this server has acknowledged, so override it unless the store rules that out. ``LMDBStore`` does
+        both in one transaction.
         """
-        # Looks at each: one that is no entry must not cost those that were there.
+        # Access every element first, so that an invalid one raises before any entry is deleted.
         first = min(log.index for log in logs)
         last = self.last_index()
         if last >= first:
@@ -93,47 +98,49 @@ class LogStore(ABC):
         self.store_logs(logs)
 
     def stage_commit_index(self, index: int) -> None:  # noqa: B027  (optional to override)
-        """Store ``index`` together with the next entries, in their atomic step, or never.
+        """Stage a commit index, to be stored atomically with the next entries or not at all.
 
-        A store that does so lets a restarted server apply what it knew to be committed without
+        This is optional. It lets a restarted server apply the entries that it knew to be committed without
         waiting for a leader.
         """
 
     def get_commit_index(self) -> int:
-        """The commit index that was stored last, 0 if there is none.  It may be behind, never ahead."""
+        """Return the last stored commit index, or 0. It may lag behind the true commit index but never
+        exceeds it.
+        """
         return 0
 
     def is_monotonic(self) -> bool:
-        """True if the store refuses gaps between indexes."""
+        """Return whether the store rejects gaps between indexes."""
         return False
 
     def close(self) -> None:  # noqa: B027  (optional to override)
-        """Give back files and memory.  Idempotent."""
+        """Release the store's files and memory. Idempotent."""
 
 
 class StableStore(ABC):
-    """Small durable values: the ballot lives here.  Each call is one atomic durable step.
+    """Durable storage for small values, such as the current term and vote. Each write is atomic and durable.
 
     Attributes:
-        in_use_by: as for LogStore.
+        in_use_by: The ID of the server in this process that is using the store, or None.
     """
 
     in_use_by: str | None = None
 
     @abstractmethod
     def set(self, key: bytes, value: bytes) -> None:
-        """Store ``value`` under ``key``, durable on return."""
+        """Store ``value`` under ``key``. The value is durable when the call returns."""
 
     @abstractmethod
     def get(self, key: bytes) -> bytes | None:
-        """The value of ``key``, or None."""
+        """Return the value of ``key``, or None if it is not set."""
 
     def set_uint64(self, key: bytes, value: int) -> None:
-        """Store a number of 0 to 2**64 - 1 as eight bytes, most significant first."""
+        """Store an unsigned 64-bit integer under ``key``, as eight big-endian bytes."""
         self.set(key, value.to_bytes(8, "big"))
 
     def get_uint64(self, key: bytes) -> int:
-        """The number under ``key``, 0 if there is none."""
+        """Return the integer stored under ``key``, or 0 if it is not set."""
         value = self.get(key)
         return 0 if value is None else int.from_bytes(value, "big")
 
@@ -147,11 +154,12 @@ def check_stores_available(log_store: LogStore, stable_store: StableStore, serve
         user = getattr(store, "in_use_by", None)
         if user is not None:
             raise ConfigError(
-                f"the store {store!r} is in use by the running server {user}: shut it down first"
+                f"the store {store!r} is in use by the running server {user}. Shut that server down first"
             )
         owner = getattr(store, "server_id", None)
         if server_id and owner not in (None, server_id):
             raise ConfigError(
-                f"the store belongs to the server {owner!r}, and local_id={server_id!r}: a server that takes over "
-                f"another's log and votes can break the cluster. Correct the id, or open the other directory"
+                f"the store belongs to the server {owner!r}, but local_id={server_id!r}. Reusing another "
+                "server's log and votes can corrupt the cluster. Correct the ID, or open the right "
+                "directory"
             )

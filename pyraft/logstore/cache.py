@@ -1,4 +1,4 @@
-"""Recent entries in memory, in front of a slower log store."""
+"""An in-memory cache of recent entries, in front of a slower log store."""
 
 from __future__ import annotations
 
@@ -10,29 +10,30 @@ from .base import LogStore
 
 
 class LogCache(LogStore):
-    """A write-through ring of the newest ``capacity`` entries over another store.
+    """A write-through cache that keeps the newest ``capacity`` entries of another store in a ring buffer.
 
-    The ring is filled only after the store has taken the entries: a cached entry that the
-    disk lost would be replicated, and counted, as if it were durable.  Whatever may put
-    another entry where one stood starts a new ring, so that no reader sees a mix of two
-    logs.  One writer, any number of readers, as for any store.
+    Entries are cached only after the underlying store has accepted them. Otherwise an entry that never
+    reached the disk could be replicated and counted as durable. Any write that may replace an entry starts a
+    new ring, so that no reader sees a mix of two logs. Like any log store, the cache supports one writer and
+    any number of readers.
     """
 
     def __init__(self, capacity: int, store: LogStore) -> None:
-        """Cache ``store``, which belongs to the cache from now on.
+        """Wrap ``store``. The cache takes ownership of it, and all further access must go through the cache.
 
         Raises:
             ConfigError: ``capacity`` is not positive.
         """
         if capacity <= 0:
             raise ConfigError(
-                f"capacity={capacity} must be positive: use at least 1, or the store without a LogCache"
+                f"capacity must be positive, got {capacity}. To disable caching, use the store without a "
+                "LogCache"
             )
         self._capacity = capacity
         self._store = store
         self.directory = store.directory
         self._ring: list[Log | None] = [None] * capacity
-        # Optional capabilities that a server looks for with getattr: present if the store has them.
+        # The server discovers these optional methods with getattr, so expose them only if the store has them.
         for name in ("configuration_indexes", "stats", "check_files"):
             if hasattr(store, name):
                 setattr(self, name, getattr(store, name))
@@ -93,7 +94,7 @@ class LogCache(LogStore):
         self._store.close()
 
     def _empty(self) -> None:
-        # A new list: a reader that has begun on the old one goes on with what stood there.
+        # Replace the list instead of clearing it, so that a read in progress keeps a consistent view.
         self._ring = [None] * self._capacity
 
     def _fill(self, logs: Sequence[Log]) -> None:

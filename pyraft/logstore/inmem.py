@@ -1,6 +1,6 @@
-"""A log and a ballot in memory, for tests and simulations.
+"""An in-memory log store and stable store, for tests and simulations.
 
-Nothing here survives the process: a server that votes from it and restarts can vote twice.
+Nothing survives the process, so a server that uses this store can vote twice in one term if it restarts.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from .base import LogStore, StableStore
 
 
 class _View(NamedTuple):
-    """What one read works on.  Replaced as a whole, so that its parts always fit together."""
+    """The entries and their bounds. Replaced as a unit, so that a reader always sees matching values."""
 
     entries: dict[int, Log]
     first: int
@@ -22,11 +22,12 @@ class _View(NamedTuple):
 
 
 class InmemStore(LogStore, StableStore):
-    """LogStore and StableStore in one.  One writer, any number of readers, no lock.
+    """An in-memory ``LogStore`` and ``StableStore``. Supports one writer and any number of readers without
+    locks.
 
-    Readers take the view once.  Appending and dropping a prefix change its dict in place: a
-    reader gets a whole entry or LogNotFoundError.  Whatever puts another entry where one
-    stood makes a new dict, so that no reader sees a mix of two logs.
+    Each read uses a single view. Appending and deleting a prefix modify the view's dict in place, so a reader
+    gets either an intact entry or LogNotFoundError. Any write that replaces an entry creates a new dict, so
+    that no reader sees a mix of two logs.
     """
 
     def __init__(self) -> None:
@@ -58,13 +59,13 @@ class InmemStore(LogStore, StableStore):
             if not logs or size <= max_bytes:
                 logs.append(log)
             if size > max_bytes:
-                break  # whether there is another one is not asked any more
+                break  # Do not read the next entry, which may not exist.
         if not logs:
             raise LogNotFoundError(first)
         return logs
 
     def store_logs(self, logs: Sequence[Log]) -> None:
-        """Store ``logs``; ConfigError if their indexes do not ascend."""
+        """Store ``logs``. Raise ConfigError if their indexes do not ascend."""
         added = _by_index(logs)
         if not added:
             return
@@ -74,11 +75,11 @@ class InmemStore(LogStore, StableStore):
         else:
             entries = entries | added
         self._committed = self._staged
-        # After the entries: last_index() must never name one that is not there yet.
+        # Publish the view last: last_index() must never refer to an entry that is not stored yet.
         self._view = _View(entries, min(first or logs[0].index, logs[0].index), max(last, logs[-1].index))
 
     def replace_suffix(self, logs: Sequence[Log]) -> None:
-        """Store ``logs`` and drop the rest of what stood from the first of them on, in one step."""
+        """Atomically replace all entries from the first index in ``logs`` onward with ``logs``."""
         added = _by_index(logs)
         if not added:
             return
@@ -100,14 +101,14 @@ class InmemStore(LogStore, StableStore):
         if first > oldest or last + 1 not in entries or last - oldest > len(entries):
             self._show({index: log for index, log in entries.items() if not first <= index <= last})
             return
-        # A prefix without gaps goes in place: such deletes come in slices, and copying a
-        # long log for each would be quadratic.
+        # Delete a contiguous prefix in place. Compaction deletes in slices, and copying a long log for each
+        # slice would take quadratic time.
         self._view = _View(entries, last + 1, newest)
         for index in range(oldest, last + 1):
             entries.pop(index, None)
 
     def configuration_indexes(self) -> tuple[int, ...]:
-        """Indexes of the configuration entries in the log, newest last."""
+        """Return the indexes of the configuration entries in the log, in ascending order."""
         entries = list(self._view.entries.items())
         return tuple(sorted(index for index, log in entries if log.type is LogType.CONFIGURATION))
 
@@ -122,12 +123,12 @@ class InmemStore(LogStore, StableStore):
 
 
 def _by_index(logs: Sequence[Log]) -> dict[int, Log]:
-    """``logs`` by index, checked before anything is stored."""
+    """Return ``logs`` by index. Raise ConfigError if the indexes do not ascend."""
     added: dict[int, Log] = {}
     previous = 0
     for log in logs:
         if log.index <= previous:
-            raise ConfigError(f"entry {log.index} cannot follow entry {previous}: indexes ascend from 1")
+            raise ConfigError(f"entry {log.index} cannot follow entry {previous}: indexes must ascend from 1")
         previous = log.index
         added[previous] = log
     return added

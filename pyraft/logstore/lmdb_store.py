@@ -1,17 +1,15 @@
-"""The log and the ballot in LMDB: what a server has promised, on its disk.
+"""``LMDBStore``, which keeps the log and the hard state on disk in LMDB.
 
-One transaction per call, durable when the call returns: two flushes, data and then meta page.
-Every call of lmdb may cost 5 ms beside a thread that computes (records.py says why), so each method makes few.
+Each write is one transaction, and is durable when the call returns. A commit takes two fsyncs, one for the
+data and one for the meta page. A small batch at the end of the log is instead written to the journal, with
+one fsync, and kept in memory as the *tail*. The next transaction that stores entries or truncates the tail
+also moves the tail into the database. Readers see a single log.
 
-A small batch at the log's end goes into the journal instead, with one flush, and stays in memory:
-the *tail*.  The next transaction that has to do with it, or with more than the journal has room
-for, takes the tail over into the database.  Readers see one log.
+Any call into lmdb can take 5 ms if another thread is CPU-bound (see ``_lmdb.records``), so each method makes
+as few as possible. There is one writer at a time (the server's main thread) and any number of readers.
 
-Writers are one at a time (the server's main thread), readers are many.
-
-Below this file are, in ``_parts``: ``environment`` (the memory map, its growth, failures that end all writing),
-``database`` (which entries and values are in it), ``journal``, ``directory`` (the files, and whose they are) and
-``place`` (whether they are still there).
+The ``_lmdb`` package contains the parts: ``environment`` (the memory map, its growth and fatal write errors),
+``database`` (the entries and values), ``journal`` and ``directory`` (the files, their locks and their owner).
 """
 
 from __future__ import annotations
@@ -56,7 +54,9 @@ _log = logging.getLogger(__name__)
 GIB = 1 << 30
 
 DEFAULT_MAP_SIZE = 64 * GIB if sys.maxsize > 2**32 else GIB
-"""Address space in bytes, not disk: the file grows only as far as it is used."""
+"""The initial size of the memory map. It reserves address space, not disk space: the file grows as it is
+used.
+"""
 
 LARGEST_KEY_BYTES = 510
 
@@ -64,12 +64,12 @@ Change: TypeAlias = Callable[[Transaction], Content]
 
 
 class LMDBStore(LogStore, StableStore):
-    """LogStore and StableStore in one directory, for one process at a time.
+    """A durable ``LogStore`` and ``StableStore`` in one directory, for use by one process at a time.
 
-    Any write that fails, unless for lack of map space, latches the store: what the disk holds
-    is open then, so every later write raises StorageError until the store is opened again.
+    After a failed write, the contents of the disk are unknown, so every later write raises StorageError until
+    the store is reopened. The exception is a write that failed because the memory map is full.
 
-    A forked child cannot use it: every method raises StorageError there, and close() does nothing.
+    A forked child cannot use the store. Its methods raise StorageError there, and ``close`` does nothing.
     """
 
     def __init__(
@@ -81,24 +81,26 @@ class LMDBStore(LogStore, StableStore):
         server_id: str | None = None,
         max_map_size: int | None = None,
     ) -> None:
-        """Open the store in the directory ``path``, making it if it is not there.
+        """Open the store in the directory ``path``, creating it if necessary.
 
         Args:
-            map_size: bytes of address space to begin with; doubled when the data needs it, so it is no limit.
-            sync: False makes commits that a power cut undoes, votes and acknowledged entries
-                included.  For tests only: a server that forgets those can break the cluster.
-            server_id: whose store it is.  The first id given is recorded for good.
-            max_map_size: the most bytes the data may take; beyond it StoreFullError.  None: no limit.
+            map_size: The initial size of the memory map, in bytes. It is doubled as needed, so it is not a
+                limit.
+            sync: Whether to fsync each write. Use False only in tests: a power failure can then undo votes
+                and acknowledged entries, which can corrupt the cluster.
+            server_id: The ID of the server that owns the store. The first ID given is recorded permanently.
+            max_map_size: The maximum size of the data in bytes, or None for no limit. Writes beyond it raise
+                StoreFullError.
 
         Raises:
-            ConfigError: a size is out of range, or the directory belongs to another server.
-            StorageError: the directory is in use, or cannot be read or written.
-            CorruptStoreError: files are missing, truncated or damaged.
+            ConfigError: A size is out of range, or the directory belongs to another server.
+            StorageError: The directory is in use, or cannot be read or written.
+            CorruptStoreError: Files are missing, truncated or corrupt.
         """
         map_size = checked_map_size(map_size, max_map_size)
         self._path = Path(path)
         self.directory = str(self._path.absolute())
-        self._staged = 0  # commit index to store with the next entries; writer's thread only
+        self._staged = 0  # The commit index to store with the next entries. Writer thread only.
         self._directory = StoreDirectory(self._path.absolute(), server_id)
         try:
             _warn_of_network(self._directory.path)
@@ -110,10 +112,10 @@ class LMDBStore(LogStore, StableStore):
 
     @property
     def server_id(self) -> str | None:
-        """Whose store it is, if anybody has ever said so."""
+        """The ID of the server that owns the store, or None if none was recorded."""
         return self._directory.server_id
 
-    # Reading: any thread
+    # Reads, from any thread
 
     def first_index(self) -> int:
         self._environment.check_usable()
@@ -135,12 +137,13 @@ class LMDBStore(LogStore, StableStore):
                 raise LogNotFoundError(first)
             logs = self._environment.read(partial(self._database.scan, content, first, last, max_bytes))
             if logs is None and self._environment.unwritable is not None and content is self._content:
-                # What the writer was about to publish never comes.
+                # The writer failed after its commit and will never publish the new content, so do not wait
+                # for it.
                 raise StorageError(self._environment.unwritable)
         return logs
 
     def configuration_indexes(self) -> tuple[int, ...]:
-        """Indexes of the configuration entries in the log, newest last, without a scan."""
+        """Return the indexes of the configuration entries in ascending order, without scanning the log."""
         self._environment.check_usable()
         return self._content.configurations
 
@@ -158,11 +161,12 @@ class LMDBStore(LogStore, StableStore):
             raise corrupt(self._directory.data_file, error) from error
 
     def stats(self) -> dict[str, int]:
-        """Figures for operators.
+        """Return statistics for monitoring.
 
-        ``map_size`` and ``used_bytes`` (the most ever used: the file never shrinks) in bytes,
-        ``live_bytes`` of them in use now, ``journal_bytes`` that are in the journal only,
-        ``entries`` from first to last index.
+        Returns:
+            A dict with the keys ``map_size`` (in bytes), ``used_bytes`` (the high-water mark, since the file
+            never shrinks), ``live_bytes`` (currently in use), ``journal_bytes`` (stored only in the journal)
+            and ``entries`` (the count from the first to the last index).
         """
         content = self._content
         return self._environment.read(self._environment.figures) | {
@@ -171,10 +175,10 @@ class LMDBStore(LogStore, StableStore):
         }
 
     def check_files(self) -> None:
-        """Look whether a restart would find what is stored here.  Takes microseconds; any thread.
+        """Check that a restart would find the data stored here. Thread-safe, and takes microseconds.
 
         Raises:
-            StorageError: the directory was deleted, moved away or replaced.  Nothing is written any more.
+            StorageError: The directory was deleted, moved or replaced. The store rejects all further writes.
         """
         environment = self._environment
         if environment.unreadable is not None or environment.is_inherited():
@@ -185,21 +189,22 @@ class LMDBStore(LogStore, StableStore):
             raise StorageError(finding)
 
     def _find_overwritten(self) -> str | None:
-        """What to say if somebody has copied older files over ours, which are the same files then."""
+        """Return an error message if an older copy was written over the open files, which keeps their inodes."""
         if self._journal.is_overwritten():
             return self._place.replaced(self._directory.journal_file)
         is_lost = self._environment.has_lost_commits()
         return self._place.replaced(self._directory.data_file) if is_lost else None
 
-    # Writing: one thread at a time
+    # Writes, from one thread at a time
 
     def store_logs(self, logs: Sequence[Log]) -> None:
-        """Store ``logs``, durable on return.
+        """Store ``logs``. They are durable when the call returns.
 
         Raises:
-            ConfigError: their indexes do not ascend from 1.
-            StoreFullError: nothing of them is stored, or as StorageError where it was the disk that is full.
-            StorageError: they may or may not be stored; the store takes no more writes.
+            ConfigError: The indexes do not ascend from 1.
+            StoreFullError: The map is full and nothing was stored, or the disk is full, which has the same
+                consequences as a StorageError.
+            StorageError: The entries may or may not be stored, and the store rejects all further writes.
         """
         batch = encode_batch(logs)
         if not batch.items or self._append_to_journal(batch):
@@ -214,10 +219,10 @@ class LMDBStore(LogStore, StableStore):
         self._write(change)
 
     def replace_suffix(self, logs: Sequence[Log]) -> None:
-        """Store ``logs`` and drop whatever stood at or after the first of them, in one commit.
+        """Atomically replace all entries from the first index in ``logs`` onward with ``logs``.
 
         Raises:
-            As store_logs().
+            ConfigError, StoreFullError, StorageError: As for ``store_logs``.
         """
         batch = encode_batch(logs)
         if not batch.items or self._append_to_journal(batch):
@@ -233,24 +238,24 @@ class LMDBStore(LogStore, StableStore):
         self._staged = index
 
     def delete_range(self, first: int, last: int) -> None:
-        """Drop the entries ``first`` to ``last``, both included, in one commit.
+        """Atomically delete the entries from ``first`` to ``last``, inclusive.
 
-        The file keeps its size; later entries reuse the room.
+        The file does not shrink, but later entries reuse the space.
         """
         first, last = max(first, 1), min(last, LARGEST_INDEX)
         if first <= last:
             self._write(lambda txn: self._database.cut(txn, self._content, [(first, last)]))
 
     def set(self, key: bytes, value: bytes) -> None:
-        """Store ``value`` under ``key``, durable on return.
+        """Store ``value`` under ``key``. The value is durable when the call returns.
 
         Raises:
             ConfigError: ``key`` is longer than 510 bytes.
-            StoreFullError, StorageError: as store_logs().
+            StoreFullError, StorageError: As for ``store_logs``.
         """
         stable_key = _stable_key(key)
         record = stable_record(stable_key, value)
-        self.check_files()  # no vote may leave that a restart would not find
+        self.check_files()  # Never grant a vote that a restart would not find.
 
         def change(txn: Transaction) -> Content:
             txn.put(stable_key, record, db=self._environment.stable)
@@ -259,9 +264,9 @@ class LMDBStore(LogStore, StableStore):
         self._write(change)
 
     def close(self) -> None:
-        """Close the store once readers and a writer have left it.  Idempotent.
+        """Wait for reads and writes in progress, and close the store. Idempotent.
 
-        In a forked child it does nothing: files and lock belong to the parent.
+        In a forked child this does nothing, because the files and the lock belong to the parent.
         """
         environment = self._environment
         if environment.is_inherited():
@@ -276,9 +281,9 @@ class LMDBStore(LogStore, StableStore):
                 self._directory.release()
 
     def _take_over_tail(self) -> None:
-        """So that a store that was closed well is all in one file."""
+        """Move the tail into the database, so that a cleanly closed store has all of its data in one file."""
         if self._content.tail:
-            with suppress(StorageError):  # what cannot be taken over stays in the journal, as durable
+            with suppress(StorageError):  # On failure, the tail remains durable in the journal.
                 self._write_alone(lambda txn: self._database.put_tail(txn, self._content))
 
     # Opening
@@ -293,18 +298,19 @@ class LMDBStore(LogStore, StableStore):
                 self._database.check_stable(txn)
                 if directory.is_new and not self._database.is_empty(txn):
                     raise CorruptStoreError(
-                        f"it holds a log or votes, but {IDENTITY} is missing beside it, as if the "
-                        f"directory had not been copied completely"
+                        f"it contains a log or votes, but {IDENTITY} is missing; the directory may have "
+                        "been copied incompletely"
                     )
                 stored = self._database.read_content(txn)
                 journal = self._database.read_journal(txn)
-            if journal is None:  # new, or made by a version that had no journal
+            if journal is None:  # The store is new, or predates the journal.
                 if directory.is_complete:
-                    raise CorruptStoreError("it does not know its journal")
+                    raise CorruptStoreError("it has no record of its journal")
                 journal = self._make_journal()
             identity, epoch = journal
             if sync or not directory.is_complete:
-                # What a process that was killed in a commit has written may be there and not yet durable.
+                # A process that was killed during a commit may have left data that is visible but not yet
+                # durable.
                 environment.env.sync(True)
             if not directory.is_complete:
                 directory.complete(identity)
@@ -323,7 +329,7 @@ class LMDBStore(LogStore, StableStore):
             raise
 
     def _make_journal(self) -> tuple[int, int]:
-        """Make the journal, then let the database know of it; return its identity and epoch."""
+        """Create the journal, record it in the database, and return its identity and epoch."""
         identity, epoch = int.from_bytes(os.urandom(8), "big"), 1
         create(self._directory.journal_file, identity)
         while True:
@@ -334,10 +340,10 @@ class LMDBStore(LogStore, StableStore):
             except lmdb.MapFullError as error:
                 self._environment.grow(error)
 
-    # Writing to the journal
+    # Journal writes
 
     def _append_to_journal(self, batch: Batch) -> bool:
-        """Store ``batch`` with one flush, if it is small and goes to the log's end; return whether."""
+        """Write ``batch`` to the journal if it is small and extends the log. Return whether it was written."""
         environment = self._environment
         environment.check_usable()
         with environment.writing:
@@ -358,19 +364,19 @@ class LMDBStore(LogStore, StableStore):
             except OSError as error:
                 environment.latch(error, self._directory.journal_file)
                 raise write_error(self._directory.journal_file, error, self._directory.data_file) from error
-            except BaseException as error:  # a signal: the entries may be there or not
+            except BaseException as error:  # Interrupted by a signal: the entries may or may not be stored.
                 environment.latch(error, self._directory.journal_file)
                 raise
         return True
 
-    # Writing to the database
+    # Database writes
 
     def _write(self, change: Change) -> None:
         """Run ``change`` in one transaction and commit it.
 
         Args:
-            change: makes the change and returns what the log holds then.  It may run more than
-                once, each time on the state before.
+            change: A function that makes the change and returns the new content of the log. It may run more
+                than once, each time on the original state.
         """
         self._environment.check_usable()
         with self._environment.writing:
@@ -381,7 +387,7 @@ class LMDBStore(LogStore, StableStore):
 
     def _change(self, change: Change, txn: Transaction) -> Content:
         before, content = self._content, change(txn)
-        if before.tail and not content.tail:  # the database takes it over
+        if before.tail and not content.tail:  # The tail moved into the database.
             content = content._replace(epoch=before.epoch + 1)
         self._database.remember(txn, before, content, self._journal.identity)
         return content
@@ -396,8 +402,9 @@ def _warn_of_network(directory: Path) -> None:
     kind = network_file_system(directory)
     if kind is not None:
         _log.warning(
-            "%s is on a network file system (%s), where neither locks nor flushes hold what LMDB needs: acknowledged "
-            "commands can be lost, and two servers can use one directory. Keep it on a disk of this machine",
+            "%s is on a network file system (%s), which lacks the locking and fsync guarantees that LMDB "
+            "needs: acknowledged commands can be lost, and two servers can open the same directory. Use a "
+            "local disk",
             directory,
             kind,
         )
@@ -405,7 +412,5 @@ def _warn_of_network(directory: Path) -> None:
 
 def _stable_key(key: bytes) -> bytes:
     if len(key) > LARGEST_KEY_BYTES:
-        raise ConfigError(
-            f"a key of {len(key)} bytes is too long for the store: use at most {LARGEST_KEY_BYTES}"
-        )
+        raise ConfigError(f"the key must be at most {LARGEST_KEY_BYTES} bytes long, got {len(key)}")
     return b"u" + key

@@ -1,7 +1,7 @@
-"""The log and the votes of a server that is not running, read without changing a byte of its directory.
+"""Read-only access to the log and hard state of a stopped server.
 
-``LMDBStore`` signs the lock, mends and tidies up as it opens a directory.  Who looks for the reason of an
-accident must not do that.
+Opening an ``LMDBStore`` writes to the lock file, repairs files and removes leftovers. A tool that
+investigates a failure must leave the directory exactly as it is.
 """
 
 from __future__ import annotations
@@ -27,20 +27,21 @@ from .base import LogStore, StableStore
 
 
 class StoppedStore(LogStore, StableStore):
-    """Opened to be read.  Its server cannot start until it is closed.  One thread.
+    """A read-only view of a stopped server's store. The server cannot start until it is closed. Not
+    thread-safe.
 
     Attributes:
-        server_id: whose it is, None if nobody said so.
-        configurations: indexes of the entries that say who the members are.
+        server_id: The ID of the server that owns the store, or None if none was recorded.
+        configurations: The indexes of the configuration entries.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        """Open the directory ``path``.
+        """Open the store in the directory ``path``.
 
         Raises:
-            ConfigError: it is no server's.
-            StorageError: a server uses it, or it cannot be read.
-            CorruptStoreError: files are missing, truncated or damaged.
+            ConfigError: The directory does not contain a store.
+            StorageError: A server is using the directory, or it cannot be read.
+            CorruptStoreError: Files are missing, truncated or corrupt.
         """
         self._directory = StoppedDirectory(Path(path).absolute())
         self.directory = str(self._directory.path)
@@ -62,7 +63,7 @@ class StoppedStore(LogStore, StableStore):
         first, last = self._ends()
         committed = int.from_bytes(self._own(b"committed"), "big")
         stored = Content(first, last, configurations, committed, (), last + 1, 0)
-        journal = unpack_indexes(self._own(b"journal"))  # none: made by a version that had no journal
+        journal = unpack_indexes(self._own(b"journal"))  # Empty if the store predates the journal.
         self._content = with_tail(stored, self._read_journal(*journal) if journal else [])
         self.configurations = self._content.configurations
 
@@ -70,12 +71,10 @@ class StoppedStore(LogStore, StableStore):
         try:
             return read_records(self._directory.journal_file, identity, epoch)
         except FileNotFoundError as error:
-            raise JournalDamage(
-                "it is missing, and entries that were acknowledged may be lost with it"
-            ) from error
+            raise JournalDamage("the file is missing, so acknowledged entries may be lost") from error
 
     def _own(self, name: bytes) -> bytes:
-        """A value of the store's own, b"" if there is none."""
+        """Return one of the store's internal values, or empty bytes if it is not set."""
         record = self._txn.get(b"p" + name, db=self._stable)
         return b"" if record is None else read_stable(b"p" + name, record)
 
@@ -94,14 +93,14 @@ class StoppedStore(LogStore, StableStore):
             yield
         except JournalDamage as error:
             raise CorruptStoreError(
-                f"{self._directory.journal_file} is damaged: {error}. {REJOIN}."
+                f"{self._directory.journal_file} is corrupt: {error}. {REJOIN}."
             ) from error
         except (*CORRUPT, lmdb.NotFoundError, CorruptStoreError, SystemError) as error:
-            raise CorruptStoreError(f"{file} is damaged: {error}. {REJOIN}.") from error
+            raise CorruptStoreError(f"{file} is corrupt: {error}. {REJOIN}.") from error
         except lmdb.Error as error:
             raise StorageError(f"cannot read {file}: {error}") from error
 
-    # Reading
+    # Reads
 
     def first_index(self) -> int:
         return self._content.first
@@ -122,7 +121,7 @@ class StoppedStore(LogStore, StableStore):
             return read_entries(self._blocks(first), first, last, max_bytes)
 
     def _blocks(self, first: int) -> Iterator[Block]:
-        """The blocks that end at or after ``first``, ascending."""
+        """Iterate over the blocks that end at or after ``first``, in ascending order."""
         stored = (read_block(key, value) for key, value in self._records(first))
         return chain(stored, tail_blocks(self._content, first))
 
@@ -139,7 +138,7 @@ class StoppedStore(LogStore, StableStore):
             return None if record is None else read_stable(b"u" + key, record)
 
     def findings(self) -> Iterator[str]:
-        """Read everything; say what is wrong with each piece that is damaged or missing."""
+        """Read the entire store, and yield a description of each corrupt or missing part."""
         expected, term = self._content.first, 0
         with self._errors():
             with self._txn.cursor(self._stable) as cursor:
@@ -157,14 +156,14 @@ class StoppedStore(LogStore, StableStore):
                     expected = int.from_bytes(key, "big") + 1
                     continue
                 if block.first != expected:
-                    yield f"the log goes on with entry {block.first} where {expected} is expected"
+                    yield f"the log continues with entry {block.first}, but entry {expected} was expected"
                 for log in logs:
                     if log.term < term:
-                        yield f"entry {log.index} is of term {log.term}, and one before it of term {term}"
+                        yield (f"entry {log.index} has term {log.term}, but an earlier entry has term {term}")
                     term = log.term
                 expected = block.last + 1
 
-    # Writing: not here
+    # Writes, none of which reach the disk
 
     def store_logs(self, logs: Sequence[Log]) -> None:
         self._refuse()
@@ -173,16 +172,18 @@ class StoppedStore(LogStore, StableStore):
         self._refuse()
 
     def delete_range(self, first: int, last: int) -> None:
-        """Go on as if the whole log were gone, as a start may want it.  The disk keeps it."""
+        """Treat the log as empty from now on, as the startup code may request. Any partial deletion is
+        rejected.
+        """
         if first > self._content.first or last < self._content.last:
             self._refuse()
         self._content = self._content._replace(first=0, last=0, tail=(), configurations=())
 
     def _refuse(self) -> NoReturn:
-        raise StorageError(f"{self.directory} was opened to be read only")
+        raise StorageError(f"{self.directory} was opened read-only")
 
     def close(self) -> None:
-        """Let its server start again.  Idempotent."""
+        """Close the store, which allows its server to start again. Idempotent."""
         env, self._env = self._env, None
         if env is not None:
             with suppress(lmdb.Error):

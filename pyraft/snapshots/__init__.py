@@ -1,7 +1,7 @@
-"""Stores of snapshots.
+"""Snapshot stores.
 
-``FileSnapshotStore`` is for production, ``InmemSnapshotStore`` for tests, ``DiscardSnapshotStore``
-for servers that need none.  The first is imported only when somebody asks for it.
+Use ``FileSnapshotStore`` in production, ``InmemSnapshotStore`` in tests, and ``DiscardSnapshotStore`` for
+servers that need no snapshots. ``FileSnapshotStore`` is imported on first access.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ __all__ = [
     "SnapshotStore",
 ]
 
-if not TYPE_CHECKING:  # or a name that does not exist would be fine to a type checker
+if not TYPE_CHECKING:  # Hidden from type checkers, which would otherwise accept any attribute name.
 
     def __getattr__(name: str) -> object:
         if name == "FileSnapshotStore":

@@ -1,10 +1,11 @@
-"""CRC-64 as Go's crc64.ECMA and the .xz format compute it, fast enough for snapshots of gigabytes.
+"""CRC-64 as used by Go's crc64.ECMA and the .xz format, fast enough for multi-gigabyte snapshots.
 
-liblzma, which CPython's own lzma module is linked to, exports the function: 8 GB/s, and without
-the GIL.  Where it cannot be found, big integers do it at about 250 MB/s, 20 times faster than a
-table and a byte at a time.
+The preferred implementation is in liblzma, which CPython's lzma module links to. It reaches 8 GB/s and
+releases the GIL. The fallback uses big integers and reaches about 250 MB/s, 20 times the speed of a lookup
+table.
 
-The variant is CRC-64/XZ: reflected polynomial 0xC96C5795D7870F42, start value and final XOR all ones.
+The variant is CRC-64/XZ: reflected polynomial 0xC96C5795D7870F42, with an initial value and final XOR of all
+ones.
 """
 
 from __future__ import annotations
@@ -13,16 +14,18 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 Crc64: TypeAlias = Callable[[bytes, int], int]
-"""(data, CRC of what came before or 0) -> CRC of both."""
+"""A function that takes data and the CRC of the preceding data (0 at the start), and returns the combined
+CRC.
+"""
 
 _POLYNOMIAL = 0xC96C5795D7870F42
 _ONES = (1 << 64) - 1
 
-# A multiple of the polynomial with eight terms only: x**4804 + x**2419 + ... + 1.  Found by search
-# (Wagner, "A generalized birthday problem"); the tests check that it is one.
+# A multiple of the polynomial that has only eight terms: x**4804 + x**2419 + ... + 1. It was found by search
+# (Wagner, "A generalized birthday problem"), and the tests verify that it is a multiple.
 _DEGREE = 4804
 _OTHER_EXPONENTS = (2419, 2250, 1613, 1540, 1487, 937, 0)
-_STEP = 2384  # bits folded at once: whole bytes, and no more than 4804 - 2419
+_STEP = 2384  # The bits folded per step: a multiple of 8, and at most 4804 - 2419.
 
 
 def _make_table() -> list[int]:
@@ -38,7 +41,7 @@ _TABLE = _make_table()
 
 
 def crc64_by_table(data: bytes, crc: int = 0) -> int:
-    """A byte at a time: for a few hundred bytes."""
+    """Compute the CRC one byte at a time. Suitable for up to a few hundred bytes."""
     register = crc ^ _ONES
     for byte in data:
         register = _TABLE[(register ^ byte) & 0xFF] ^ register >> 8
@@ -46,12 +49,12 @@ def crc64_by_table(data: bytes, crc: int = 0) -> int:
 
 
 def crc64_by_folding(data: bytes, crc: int = 0) -> int:
-    """With big integers: pieces of 100 KB to 1 MB go fastest.
+    """Compute the CRC with big integers. This is fastest on chunks of 100 KB to 1 MB.
 
-    As a number, ``data`` is a polynomial whose highest powers come first, in the lowest bits.
-    Adding multiples of the sparse polynomial takes these away without changing the remainder.
-    Squaring doubles every exponent and keeps the eight terms, so a large number is cut by a
-    third at a time.
+    Read as a number, ``data`` is a polynomial with its highest powers in the lowest bits. Adding multiples of
+    the sparse polynomial cancels those powers without changing the remainder. Squaring the sparse polynomial
+    doubles every exponent and keeps its eight terms, so each step can shorten a large number by up to a
+    third.
     """
     bits = 8 * len(data)
     if bits < _DEGREE + _STEP:
@@ -69,7 +72,7 @@ def crc64_by_folding(data: bytes, crc: int = 0) -> int:
 
 
 def crc64_of_liblzma() -> Crc64 | None:
-    """liblzma's lzma_crc64, or None where the interpreter has none or another one."""
+    """Return a wrapper for liblzma's ``lzma_crc64``, or None if it is unavailable or fails a self-test."""
     try:
         import _lzma
         import ctypes
@@ -89,4 +92,4 @@ def crc64_of_liblzma() -> Crc64 | None:
 
 
 crc64: Crc64 = crc64_of_liblzma() or crc64_by_folding
-"""The CRC of ``data`` after something whose CRC is the second argument; 0 at the beginning."""
+"""The fastest implementation available."""

@@ -1,13 +1,13 @@
-"""A backup: the whole state of a cluster in one file that can be checked without a server.
+"""The backup file format: the entire state of a cluster in one file that can be verified offline.
 
 ::
 
-    pyraft backup 1                                             what it is, and the version of this form
-    {"index": 7, "term": 2, "members": [...], ..., "bytes": 5}  one line of JSON; unknown keys are passed over
-    ...                                                         what the FSM wrote, so many bytes
-    crc64 0123456789abcdef                                      CRC-64/XZ of all before this line, on a line of its own
+    pyraft backup 1                                              The magic and the format version.
+    {"index": 7, "term": 2, "members": [...], ..., "bytes": 5}   One line of JSON. Unknown keys are ignored.
+    ...                                                          The FSM's snapshot, of the given size.
+    crc64 0123456789abcdef                                       The CRC-64/XZ of the three parts above.
 
-Nothing here needs a running server, nor more memory than a piece of the file.
+These functions need no running server, and hold only one chunk of the file in memory at a time.
 """
 
 from __future__ import annotations
@@ -34,24 +34,25 @@ MAGIC = b"pyraft backup "
 VERSION = 1
 
 PIECE_BYTES = 512 * 1024
-_LARGEST_LINE = 64 << 20  # of a cluster of a million servers
+_LARGEST_LINE = 64 << 20  # Enough for a cluster of a million servers.
 _LARGEST_NUMBER = (1 << 64) - 1
 _UNFINISHED = ".unfinished"
 _COMPRESSED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
-"""What files of gzip, bzip2, xz and zstd begin with."""
+"""The magic bytes of gzip, bzip2, xz and zstd files."""
 
 Source: TypeAlias = "str | os.PathLike[str] | BinaryIO"
 
 
 def check_backup(source: Source, check: Callable[[], None] = lambda: None) -> SnapshotMeta:
-    """Read a backup from its beginning to its end; return what it covers.
+    """Read and verify an entire backup, and return its metadata.
 
     Args:
-        check: called before each piece; what it raises ends this.
+        source: A path, or a binary file open for reading.
+        check: Called for each chunk. It can abort the operation by raising an exception.
 
     Raises:
-        SnapshotFailedError: it is damaged, cut off, or no backup.
-        ConfigError: there is no such file.
+        SnapshotFailedError: The file is corrupt, truncated or not a backup.
+        ConfigError: The file cannot be opened.
     """
     with opened(source) as file:
         meta, state = read_backup(file)
@@ -61,29 +62,30 @@ def check_backup(source: Source, check: Callable[[], None] = lambda: None) -> Sn
 
 
 def read_backup(file: BinaryIO) -> tuple[SnapshotMeta, BinaryIO]:
-    """What a backup covers, and a reader of the state in it.
+    """Return the metadata of a backup and a stream of the state that it contains.
 
-    The reader checks as it reads: instead of the last bytes of a damaged file it raises.  Only
-    ``check_backup`` tells before the first.
+    The stream verifies the checksum as it goes, and raises instead of returning the last bytes of a corrupt
+    file. To detect corruption before using any data, call ``check_backup`` first.
 
     Raises:
-        SnapshotFailedError: as ``check_backup``, here and from the reader.
+        SnapshotFailedError: The file is corrupt, truncated or not a backup. Reading the stream can raise this
+            too.
     """
     name = _name_of(file)
     first = _line(file, name, len(MAGIC) + 20)
     if not first.startswith(MAGIC):
-        hint = "; it is compressed: unpack it first" if first.startswith(_COMPRESSED) else ""
-        raise SnapshotFailedError(f"{name} is no backup of pyraft's: it begins with {first[:40]!r}{hint}")
+        hint = ". The file is compressed; decompress it first" if first.startswith(_COMPRESSED) else ""
+        raise SnapshotFailedError(f"{name} is not a pyraft backup: it starts with {first[:40]!r}{hint}")
     if first != MAGIC + b"%d\n" % VERSION:
         raise SnapshotFailedError(
-            f"{name} begins with {first[:40]!r}, and this version of pyraft reads backups of version {VERSION} only: "
-            f"was it written by a later one, or changed on its way, as text is?"
+            f"{name} starts with {first[:40]!r}, but this version of pyraft reads only backups of version "
+            f"{VERSION}. It may have been written by a later version, or altered by a transfer in text mode"
         )
     second = _line(file, name, _LARGEST_LINE)
     try:
         meta = _decode(second)
     except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise _damaged(name, f"its second line does not describe it ({error!r})") from error
+        raise _damaged(name, f"its metadata line is invalid ({error!r})") from error
     return meta, io.BufferedReader(_State(file, name, meta.size, crc64(first + second, 0)), PIECE_BYTES)
 
 
@@ -93,24 +95,25 @@ def write_backup(
     """Write a backup of ``state``, which ``meta`` describes, to ``file``.
 
     Args:
-        check: called before each piece; what it raises ends this.
+        check: Called before each chunk. It can abort the operation by raising an exception.
 
     Raises:
-        SnapshotFailedError: ``state`` does not have ``meta.size`` bytes.
+        SnapshotFailedError: The size of ``state`` differs from ``meta.size``.
     """
     for piece in backup_pieces(meta, state):
         check()
         _write(file, piece)
     flush = getattr(file, "flush", None)
-    if flush is not None:  # whoever hears that it is written may look at the file before closing it
+    if flush is not None:  # The caller may inspect the file before closing it.
         flush()
 
 
 def backup_pieces(meta: SnapshotMeta, state: BinaryIO) -> Iterator[bytes]:
-    """The bytes of a backup, ``backup_bytes(meta)`` in all, for who cannot be written to.
+    """Yield a backup in chunks that total ``backup_bytes(meta)`` bytes, for example for a streaming response.
 
     Raises:
-        SnapshotFailedError: as ``write_backup``, in the place of the end.
+        SnapshotFailedError: The size of ``state`` differs from ``meta.size``. Raised instead of the last
+            chunk.
     """
     head = _head(meta)
     yield head
@@ -121,13 +124,13 @@ def backup_pieces(meta: SnapshotMeta, state: BinaryIO) -> Iterator[bytes]:
         yield piece
     if left:
         raise SnapshotFailedError(
-            f"the state has {meta.size - left} bytes and its description says {meta.size}"
+            f"the state has {meta.size - left} bytes, but its metadata specifies {meta.size}"
         )
     yield _end(crc)
 
 
 def backup_bytes(meta: SnapshotMeta) -> int:
-    """How long a backup is."""
+    """Return the size in bytes of the backup of the snapshot that ``meta`` describes."""
     return len(_head(meta)) + meta.size + len(_end(0))
 
 
@@ -137,20 +140,24 @@ def save_backup(
     path: str | os.PathLike[str],
     check: Callable[[], None] = lambda: None,
 ) -> None:
-    """As ``write_backup``, to the file ``path``: it is whole and durable on return, or as it was before.
+    """Write a backup to the file ``path`` atomically. It is complete and durable when the call returns.
+
+    The other arguments are those of ``write_backup``.
 
     Raises:
-        SnapshotFailedError: as ``write_backup``; or the disk is full, or failed, and the text says what is there.
-        ConfigError: something that is no file has that name.
+        SnapshotFailedError: The size of ``state`` differs from ``meta.size``, or the disk is full or failing.
+            After a disk error, the message says whether the previous file is still in place.
+        ConfigError: ``path`` exists and is not a regular file.
     """
     from tempfile import NamedTemporaryFile
 
     target = Path(os.path.realpath(path))
-    if target.exists() and not target.is_file():  # a directory; or /dev/null, whose place nothing may take
-        raise ConfigError(f"a backup cannot be written to {os.fspath(path)!r}, which is no file: name one")
+    # A directory, or a device such as /dev/null that must not be replaced.
+    if target.exists() and not target.is_file():
+        raise ConfigError(f"cannot write a backup to {os.fspath(path)!r}: it is not a regular file")
     try:
         _clear_unfinished(target)
-        # Of a name of its own: others may back up to the same file at the same time.
+        # Use a unique name, because another process may be writing a backup to the same path.
         with NamedTemporaryFile(
             dir=target.parent, prefix=f"{target.name}.", suffix=_UNFINISHED, delete=False
         ) as file:
@@ -165,41 +172,42 @@ def save_backup(
                 raise
     except OSError as error:
         raise SnapshotFailedError(
-            f"the backup {os.fspath(path)!r} could not be written, and what was there before is as it was: {error}"
+            f"failed to write the backup {os.fspath(path)!r} (any existing file is unchanged): {error}"
         ) from error
     try:
         sync_directory(target.parent)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # a file system that has no such thing, as some of other machines
+        # Some file systems, including network ones, cannot fsync a directory.
+        if error.errno != errno.EINVAL:
             raise SnapshotFailedError(
-                f"the backup {os.fspath(path)!r} is there, but a power cut may take it away, and bring back what was "
-                f"there before: {error}"
+                f"the backup {os.fspath(path)!r} was written, but a power failure could undo this because "
+                f"its directory could not be synced: {error}"
             ) from error
 
 
 @contextmanager
 def opened(source: Source) -> Iterator[BinaryIO]:
-    """``source`` as a file, which is closed at the end if it was opened here.
+    """Yield ``source`` as a binary file. A path is opened and later closed; an open file is left open.
 
     Raises:
-        ConfigError: it cannot be opened.
+        ConfigError: The path cannot be opened.
     """
     if not isinstance(source, str | os.PathLike):
         yield source
         return
     try:
-        file = open(source, "rb")  # noqa: SIM115  (closed below; only its opening is what this error is about)
+        file = open(source, "rb")  # noqa: SIM115  (closed below; the handler covers only the open)
     except (OSError, ValueError) as error:
-        raise ConfigError(f"the backup {os.fspath(source)!r} cannot be opened: {error}") from error
+        raise ConfigError(f"cannot open the backup {os.fspath(source)!r}: {error}") from error
     with file:
         yield file
 
 
-# What it consists of
+# Parts of the file
 
 
 class _State(io.RawIOBase):
-    """The state in a backup, and what stands behind it."""
+    """A stream of the state in a backup, which verifies the trailing checksum at the end."""
 
     def __init__(self, file: BinaryIO, name: str, size: int, crc: int) -> None:
         self._file, self._name, self._left, self._crc = file, name, size, crc
@@ -214,10 +222,10 @@ class _State(io.RawIOBase):
             return 0
         piece = _read(self._file, self._name, min(len(view), self._left)) if self._left else b""
         if self._left and not piece:
-            raise _damaged(self._name, f"it is cut off: {self._left} bytes of the state are missing")
+            raise _damaged(self._name, f"it is truncated, and {self._left} bytes of the state are missing")
         self._crc = crc64(piece, self._crc)
         self._left -= len(piece)
-        if not self._left and not self._is_checked:  # before the last bytes are given out
+        if not self._left and not self._is_checked:  # Verify before returning the last bytes.
             self._check_end()
         view[: len(piece)] = piece
         return len(piece)
@@ -229,7 +237,7 @@ class _State(io.RawIOBase):
         ):
             found += more
         if found != wanted:
-            what = "it is cut off" if wanted.startswith(found) else "its checksum is another one"
+            what = "it is truncated" if wanted.startswith(found) else "its checksum does not match"
             raise _damaged(self._name, what)
         self._is_checked = True
 
@@ -261,7 +269,7 @@ def _decode(line: bytes) -> SnapshotMeta:
     fields: Any = json.loads(line)
     numbers = [fields[name] for name in ("index", "term", "members_index", "bytes")]
     if not all(type(number) is int and 0 <= number <= _LARGEST_NUMBER for number in numbers):
-        raise ValueError(f"{numbers} are not all numbers of 64 bits")
+        raise ValueError(f"expected unsigned 64-bit integers, got {numbers}")
     index, term, members_index, size = numbers
     servers = tuple(
         Server(member["id"], member["address"], Suffrage[member["suffrage"].upper()])
@@ -277,7 +285,7 @@ def _line(file: BinaryIO, name: str, most: int) -> bytes:
     try:
         line = file.readline(most)
     except (OSError, ValueError, AttributeError) as error:
-        raise SnapshotFailedError(f"{name} cannot be read: {error!r}") from error
+        raise SnapshotFailedError(f"cannot read {name}: {error!r}") from error
     return _checked(line, name)
 
 
@@ -285,21 +293,23 @@ def _read(file: BinaryIO, name: str, size: int) -> bytes:
     try:
         return _checked(file.read(size), name)
     except (OSError, ValueError) as error:
-        raise SnapshotFailedError(f"{name} cannot be read: {error!r}") from error
+        raise SnapshotFailedError(f"cannot read {name}: {error!r}") from error
 
 
 def _checked(data: object, name: str) -> bytes:
     if not isinstance(data, bytes | bytearray | memoryview):
-        raise SnapshotFailedError(f"{name} gives {type(data).__name__} and not bytes: open it in binary mode")
+        raise SnapshotFailedError(
+            f"reading {name} returned {type(data).__name__} instead of bytes. Open it in binary mode"
+        )
     return bytes(data)
 
 
 def _write(file: Any, data: bytes) -> None:
     view = memoryview(data)
-    while view:  # an unbuffered file may take a part
+    while view:  # An unbuffered file may accept only part of the data.
         written = file.write(view)
         if written == 0:
-            raise OSError("the file takes no more bytes")
+            raise OSError("the file accepts no more data")
         view = view[written if isinstance(written, int) else len(view) :]
 
 
@@ -310,28 +320,28 @@ def _name_of(file: object) -> str:
 
 def _damaged(name: str, finding: str) -> RaftError:
     return SnapshotFailedError(
-        f"{name} is damaged: {finding}. Take another backup; nothing of this one was used"
+        f"{name} is corrupt: {finding}. Nothing was restored from it. Use a different backup"
     )
 
 
-# Files that a killed process has left
+# Temporary files left by killed processes
 
 
 def _lock(fd: int) -> bool:
-    """Lock the file for as long as it is open; return whether nobody else has."""
+    """Try to lock the file until it is closed, and return whether the lock was acquired."""
     try:
         import fcntl
 
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
-    except (ImportError, OSError):  # a file system without locks
+    except (ImportError, OSError):  # The platform or file system does not support locks.
         return False
     return True
 
 
 def _clear_unfinished(target: Path) -> None:
-    """Remove what processes that were killed have left of backups to ``target``."""
+    """Remove the temporary files that killed processes left while writing a backup to ``target``."""
     for path in target.parent.glob("*" + _UNFINISHED):
         if not path.name.startswith(f"{target.name}."):
             continue

@@ -1,4 +1,4 @@
-"""What a store of snapshots must do.  Users may bring their own."""
+"""The ``SnapshotStore`` and ``SnapshotSink`` interfaces, which applications can implement."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """What a snapshot covers: everything up to (index, term), and who was in the cluster."""
+    """The metadata of a snapshot: the index and term of the last entry it covers, and the cluster
+    configuration.
+    """
 
     id: str
     index: int
@@ -25,17 +27,18 @@ class SnapshotMeta:
     size: int
     version: int = 1
     lineage: bytes = b""
-    """Checksums of the log up to ``index``, by which servers know that they have one log; empty if unknown."""
+    """Checksums of the log up to ``index``, which servers compare to detect divergence. Empty if unknown."""
 
 
 class SnapshotSink(ABC):
-    """A snapshot being written.  It exists for readers only once ``close`` has returned.
+    """A snapshot that is being written. It becomes visible to readers only when ``close`` returns.
 
-    As a context manager it is closed at the end of the block, and cancelled by an exception.
+    Used as a context manager, the sink is closed at the end of the block, or canceled if the block raises.
 
     Attributes:
-        lineage: set by the server before ``close``, for the snapshot's SnapshotMeta.  A store that does not
-            keep it works, too: then a server that starts from it cannot tell a log of another cluster so soon.
+        lineage: The value for ``SnapshotMeta.lineage``, which the server sets before ``close``. A store may
+            ignore it, but a server that starts from such a snapshot takes longer to detect a log from another
+            cluster.
     """
 
     lineage: bytes = b""
@@ -52,52 +55,55 @@ class SnapshotSink(ABC):
     @property
     @abstractmethod
     def id(self) -> str:
-        """The name it will have in the store."""
+        """The ID that the snapshot will have in the store."""
 
     @abstractmethod
     def write(self, data: bytes) -> int:
-        """Append ``data``; return its length.
+        """Append ``data`` to the snapshot, and return its length.
 
         Raises:
-            StoreFullError, StorageError: it cannot be stored, and the snapshot never will be.
+            StoreFullError, StorageError: The write failed, and the snapshot cannot be completed.
         """
 
     def flush(self) -> None:  # noqa: B027  (optional to override)
-        """Make durable what was written so far, so that ``close`` does not take long.
+        """Make the data written so far durable, so that ``close`` is fast.
 
-        A server closes some snapshots on its main thread, which must not wait for gigabytes.
+        The server closes some snapshots on its main thread, which must not wait for gigabytes to reach the
+        disk.
 
         Raises:
-            StoreFullError, StorageError: as ``write``.
+            StoreFullError, StorageError: As for ``write``.
         """
 
     def read_back(self) -> BinaryIO | None:
-        """A reader of what was written so far, from its beginning; the sink is still to be closed or cancelled.
+        """Return a stream of the data written so far, or None if the store does not support this.
 
-        None: this store cannot do that.  A server then writes a backup that it restores to a temporary file, too.
+        The sink must still be closed or canceled. Without this method, a server that restores a backup also
+        writes it to a temporary file.
         """
         return None
 
     @abstractmethod
     def close(self) -> None:
-        """Make the snapshot durable and visible.  Idempotent.
+        """Make the snapshot durable and visible. Idempotent.
 
         Raises:
-            RaftError: it was cancelled: nothing may rely on it, above all not the dropping of the log.
-            StoreFullError: it is not stored, and nothing is left of it.
-            StorageError: it may or may not be there at the next start.
+            RaftError: The sink was canceled. The caller must not rely on the snapshot, and in particular must
+                not compact the log.
+            StoreFullError: The snapshot was not stored, and its data was removed.
+            StorageError: The snapshot may or may not exist after a restart.
         """
 
     @abstractmethod
     def cancel(self) -> None:
-        """Drop what was written.  Idempotent; does nothing after ``close``."""
+        """Discard the data written so far. Idempotent, and has no effect after ``close``."""
 
 
 class SnapshotStore(ABC):
-    """Keeps a server's snapshots.
+    """Storage for the snapshots of one server.
 
     Attributes:
-        directory: where its files are, or None.
+        directory: The directory that holds the store's files, or None.
     """
 
     directory: str | None = None
@@ -112,33 +118,34 @@ class SnapshotStore(ABC):
         configuration_index: int,
         transport: Transport,
     ) -> SnapshotSink:
-        """Begin a snapshot of the state after (index, term).
+        """Start a snapshot of the state after the entry at ``index`` and ``term``, and return its sink.
 
         Raises:
-            ConfigError: the store cannot write that ``version``.
-            StoreFullError, StorageError: the disk failed.
+            ConfigError: The store does not support this ``version``.
+            StoreFullError, StorageError: The disk is full or failing.
         """
 
     @abstractmethod
     def list(self) -> Sequence[SnapshotMeta]:
-        """The complete snapshots, newest first: by term, then index; of one position, the one begun last."""
+        """Return the complete snapshots, newest first: by term, then by index, then by creation order."""
 
     def unreadable(self) -> Sequence[tuple[int, int]]:
-        """(term, index) of the snapshots newer than all that ``list`` gives, of which nothing else can be read.
+        """Return the (term, index) of each snapshot with unreadable metadata that is newer than all those in
+        ``list``.
 
-        A store that cannot tell may leave this out: then there are none.  A server does not start
-        from an older one if its log does not reach beyond these.
+        The server does not start from an older snapshot unless its log extends beyond these. A store that
+        cannot detect such snapshots can keep the default, which reports none.
         """
         return ()
 
     @abstractmethod
     def open(self, id: str) -> tuple[SnapshotMeta, BinaryIO]:
-        """The snapshot named ``id`` and a reader of its bytes, which the caller closes.
+        """Return the metadata of the snapshot ``id`` and a stream of its data, which the caller must close.
 
-        It reads from front to end, and need not be able to seek.  It goes on when the store drops
-        the snapshot meanwhile.
+        The stream is read sequentially and need not be seekable. It must remain readable even if the store
+        deletes the snapshot in the meantime.
 
         Raises:
-            CorruptStoreError: it is not what was written.
-            RaftError: there is no such snapshot, or no longer.
+            CorruptStoreError: The snapshot is corrupt.
+            RaftError: The snapshot does not exist, or was deleted.
         """

@@ -1,4 +1,4 @@
-"""A store that keeps no snapshot: for servers whose whole history fits into the log."""
+"""A snapshot store that keeps nothing, for servers whose entire history fits in the log."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .base import SnapshotMeta, SnapshotSink, SnapshotStore
 
 
 class DiscardSnapshotStore(SnapshotStore):
-    """Takes what it is given and forgets it."""
+    """A snapshot store that accepts snapshots and discards them."""
 
     def create(
         self,
@@ -29,11 +29,7 @@ class DiscardSnapshotStore(SnapshotStore):
         return ()
 
     def open(self, id: str) -> tuple[SnapshotMeta, BinaryIO]:
-        """There is never one to open.
-
-        Raises:
-            RaftError: always.
-        """
+        """Raise RaftError, because this store never has a snapshot to open."""
         raise RaftError(f"there is no snapshot {id!r}: DiscardSnapshotStore keeps none")
 
 

@@ -1,11 +1,13 @@
-"""Snapshots as folders, laid out as hashicorp/raft does, so that they travel between Go and Python.
+"""A snapshot store on disk. It uses the layout of hashicorp/raft, so snapshots are portable between the two.
 
-    <path>/snapshots/<term>-<index>-<milliseconds since 1970>/meta.json   see meta_json.py
-                                                             /state.bin   what the FSM wrote
+::
 
-While it is written the folder's name ends in ``.tmp``.  Then: sync state.bin, sync meta.json,
-sync the folder, rename it, sync its parent.  So a folder without ``.tmp`` is whole, after a power
-cut too.  To drop one it is renamed back first.
+    <path>/snapshots/<term>-<index>-<Unix time in ms>/meta.json   The metadata; see ``_file.meta``.
+                                                     /state.bin   The data written by the FSM.
+
+While a snapshot is being written, its directory name ends in ``.tmp``. To complete it, the sink fsyncs
+state.bin, meta.json and the directory, renames the directory, and fsyncs its parent. A directory without the
+suffix is therefore complete, even after a power failure. Deletion starts by adding the suffix again.
 """
 
 from __future__ import annotations
@@ -48,43 +50,43 @@ from .base import SnapshotMeta, SnapshotSink, SnapshotStore
 FOLDER = "snapshots"
 VERSION = 1
 RETAIN = 2
-"""How many are kept unless somebody says otherwise.  With two, there is one to go back to."""
+"""The default number of snapshots to keep. The second is a fallback if the newest is corrupt."""
 
 _REFUSED = frozenset({errno.EACCES, errno.EPERM, errno.EMFILE, errno.ENFILE})
-"""Another user's file, or no more files for now."""
+"""Errors that mean denied access or too many open files, rather than corruption."""
 
 _log = logging.getLogger(__name__)
 
 
 def check_retain(retain: int) -> None:
-    """Raise ConfigError unless ``retain`` is a number of snapshots that can be kept."""
+    """Raise ConfigError unless ``retain`` is a valid number of snapshots to keep."""
     if type(retain) is not int or retain < 1:
-        raise ConfigError(f"retain is {retain!r}: keep at least one snapshot, better two")
+        raise ConfigError(f"retain must be an integer of at least 1 (2 is recommended), got {retain!r}")
 
 
 class FileSnapshotStore(SnapshotStore):
-    """Keeps the newest snapshots of one server in its data directory.
+    """A store that keeps the newest snapshots of one server in its data directory.
 
-    For one process at a time: constructing it throws away what an earlier one left unfinished,
-    and another live one would lose what it is writing.  The lock is the log store's: open the
-    LMDBStore of the same directory first, which refuses a second process.
+    Only one process may use it at a time. The constructor deletes unfinished snapshots, including one that
+    another process is still writing. The store has no lock of its own, so first open the ``LMDBStore`` in the
+    same directory, which locks out other processes.
 
-    Any thread may call it.  A forked child may read and not write.
+    The store is thread-safe. A forked child can read from it but not write to it.
     """
 
     def __init__(
         self, path: str | os.PathLike[str], retain: int = RETAIN, *, read_only: bool = False
     ) -> None:
-        """Open the store in the directory ``path``, making it if it is not there.
+        """Open the store in the directory ``path``, creating it if necessary.
 
         Args:
-            retain: how many snapshots to keep, 1 or more.  With two, there is one to go back to
-                when the newest is damaged.
-            read_only: change nothing there: for looking at what a stopped server has.
+            retain: The number of snapshots to keep, at least 1. With 2, there is a fallback if the newest
+                snapshot is corrupt.
+            read_only: Whether to leave the directory unchanged, for inspecting a stopped server.
 
         Raises:
             ConfigError: ``retain`` is out of range.
-            StorageError: the directory cannot be read or written, or a snapshot is another user's.
+            StorageError: The directory cannot be read or written, or a snapshot belongs to another user.
         """
         check_retain(retain)
         self._home = Path(path).absolute() / FOLDER
@@ -92,22 +94,21 @@ class FileSnapshotStore(SnapshotStore):
         self._retain = retain
         self._fork_guard = ForkGuard()
         self._complaints: dict[str, str] = {}
-        self._dropping: object = None  # another one whenever snapshots are about to be dropped
+        self._dropping: object = None  # Replaced with a new object before each deletion of old snapshots.
         self._checked: dict[str, tuple[Stored, tuple[int, ...]]] = {}
         self._is_read_only = read_only
         if read_only:
             return
         with disk_errors(
-            f"cannot keep snapshots in {self._home}, where the user of this process must be able to "
-            f"read and write"
+            f"cannot store snapshots in {self._home} (this process needs read and write access)"
         ):
             occupy_standard_streams()
             make_directory(self._home)
-            self._clear_unfinished()  # first: it makes room
+            self._clear_unfinished()  # Do this first, because it frees disk space.
             self._try_to_write()
             self._try_to_read()
-            # A killed process may have renamed a folder and not made the name durable.  Who finds the
-            # snapshot now may drop the log for it.
+            # A killed process may have renamed a snapshot without making the rename durable. Sync it now,
+            # because the server may compact its log once it finds that snapshot.
             sync_directory(self._home)
             sync_directory(self._home.parent)
 
@@ -122,50 +123,58 @@ class FileSnapshotStore(SnapshotStore):
     ) -> SnapshotSink:
         self._fork_guard.check("the snapshot store")
         if self._is_read_only:
-            raise StorageError(f"the snapshots in {self._home} were opened to be read only")
+            raise StorageError(f"the snapshot store {self._home} was opened read-only")
         if version != VERSION:
-            raise ConfigError(f"snapshot version {version!r} cannot be written: it must be {VERSION}")
-        with disk_errors(f"cannot begin a snapshot in {self._home}"):
+            raise ConfigError(f"snapshot version must be {VERSION}, got {version!r}")
+        with disk_errors(f"cannot create a snapshot in {self._home}"):
             make_directory(self._home)
             id = self._make_folder(term, index)
         meta = SnapshotMeta(id, index, term, configuration, configuration_index, 0, version)
         return FileSink(self, self._home / id, meta)
 
     def list(self) -> Sequence[SnapshotMeta]:
-        """The newest complete snapshots, newest first, at most ``retain``.
+        """Return the newest complete snapshots, at most ``retain`` of them, newest first.
 
-        One whose meta.json cannot be read is left out, and the log says so, once.  state.bin is
-        not looked at: open() does that.
+        A snapshot whose meta.json is unreadable is skipped, and the error is logged once. The data in
+        state.bin is not verified until ``open``.
 
         Raises:
-            StorageError: the directory cannot be read.
+            StorageError: The directory cannot be read.
         """
         return [stored.meta for stored in self._stored()[: self._retain]]
 
     def still_reaches(self, index: int) -> bool:
-        """Whether a snapshot of the entry ``index`` or a later one is there, by the names alone.  Any thread."""
+        """Return whether a snapshot at ``index`` or later exists, judging by directory names alone.
+        Thread-safe.
+        """
         try:
             names = folders_in(self._home)
         except (FileNotFoundError, NotADirectoryError):
             return False
         except OSError:
-            return True  # that says nothing about what is there
+            return True  # This error does not mean that the snapshot is gone.
         return any(age_of(name)[1] >= index for name in names if ID.fullmatch(name))
 
     def unreadable(self) -> Sequence[tuple[int, int]]:
-        """(term, index) by their names, of the snapshots newer than all that ``list`` gives.
+        """Return the (term, index) of each unreadable snapshot that is newer than all those in ``list``.
+
+        The values are taken from the directory names.
 
         Raises:
-            StorageError: the directory cannot be read.
+            StorageError: The directory cannot be read.
         """
         with disk_errors(f"cannot list the snapshots in {self._home}"):
-            names = folders_in(self._home)  # first: one that is completed from here on is none of them
+            # List the names first, so that a snapshot completed during this call is not reported as
+            # unreadable.
+            names = folders_in(self._home)
         newest = next((stored.age for stored in self._stored()), (0, 0, ""))
         ages = [age_of(id) for id in filter(ID.fullmatch, names)]
         return [(term, index) for term, index, id in ages if (term, index, id) > newest]
 
     def findings(self) -> Iterator[StorageError]:
-        """Read every complete snapshot to its end; give what is wrong with each.  Takes as long as that takes."""
+        """Verify every complete snapshot, and yield an error for each bad one. This may read all of their
+        data.
+        """
         with disk_errors(f"cannot list the snapshots in {self._home}"):
             names = folders_in(self._home)
         for id in filter(ID.fullmatch, names):
@@ -175,17 +184,17 @@ class FileSnapshotStore(SnapshotStore):
                 yield error
 
     def open(self, id: str) -> tuple[SnapshotMeta, BinaryIO]:
-        """The snapshot named ``id`` and a reader of its bytes, which the caller closes.
+        """Return the metadata of the snapshot ``id`` and a stream of its data, which the caller must close.
 
-        The first time, this reads the file from beginning to end and checks it, which takes as
-        long as the disk takes to deliver it.  Later it does not, unless the file was touched
-        since: sending one snapshot to several servers checks it once.  The reader itself checks
-        what it reads, and raises CorruptStoreError in the place of the last bytes of a damaged file.
+        The first call reads and verifies the entire file. Later calls skip this unless the file has changed,
+        so a snapshot that is sent to several servers is verified up front only once. The stream also verifies
+        the data as it is read, and raises CorruptStoreError instead of returning the last bytes of a corrupt
+        file.
 
         Raises:
-            CorruptStoreError: it is not what was written.
-            StorageError: it cannot be read.
-            RaftError: there is no such snapshot, or no longer.
+            CorruptStoreError: The snapshot is corrupt.
+            StorageError: The snapshot cannot be read.
+            RaftError: The snapshot does not exist, or was deleted.
         """
         folder = self._home / id
         try:
@@ -194,7 +203,9 @@ class FileSnapshotStore(SnapshotStore):
             stored = read_meta(folder)
             file = open_file(folder / STATE)
         except FileNotFoundError:
-            raise RaftError(f"there is no snapshot {id!r} in {self._home}, or no longer") from None
+            raise RaftError(
+                f"there is no snapshot {id!r} in {self._home}; it may have been replaced by a newer one"
+            ) from None
         try:
             expected = Expected(str(folder / STATE), stored.meta.size, stored.crc, REMEDY)
             self._check_once(stored, file, expected)
@@ -203,7 +214,7 @@ class FileSnapshotStore(SnapshotStore):
             file.close()
             raise
 
-    # For the sink
+    # Methods used by the sink
 
     def check_process(self) -> None:
         """Raise ForkedProcessError in a forked child."""
@@ -211,23 +222,26 @@ class FileSnapshotStore(SnapshotStore):
 
     @property
     def is_foreign_process(self) -> bool:
-        """True in a forked child, which must leave the files alone."""
+        """Whether this process is a forked child, which must not modify the files."""
         return self._fork_guard.is_child
 
     def reap(self) -> None:
-        """Drop the snapshots beyond the newest ``retain``; complain in the log if that fails."""
+        """Delete all but the newest ``retain`` snapshots. A failure is logged rather than raised."""
         try:
-            with disk_errors(f"cannot drop old snapshots in {self._home}"):
+            with disk_errors(f"failed to delete old snapshots in {self._home}"):
                 too_many = self._stored()[self._retain :]
-                # Before the first is gone: who has not seen the new ones must not miss the old ones, too.
+                # Signal this before deleting anything, so that a concurrent listing that missed the new
+                # snapshots retries instead of missing the old ones too.
                 self._dropping = object()
                 for stored in too_many:
                     self._checked.pop(stored.meta.id, None)
                     drop(self._home / stored.meta.id)
         except StorageError as error:
-            _log.error("%s. They go on taking room: remove the oldest folders by hand", error)
+            _log.error(
+                "%s. They still use disk space; remove the oldest snapshot directories manually", error
+            )
 
-    # Inside
+    # Internals
 
     def _try_to_write(self) -> None:
         probe = self._home / "permTest"
@@ -236,7 +250,9 @@ class FileSnapshotStore(SnapshotStore):
         os.listdir(self._home)
 
     def _try_to_read(self) -> None:
-        """Raise OSError if this process is refused a file: nobody may take that for damage."""
+        """Raise OSError if this process cannot open a snapshot's files, so that this is not mistaken for
+        corruption.
+        """
         for id in filter(ID.fullmatch, folders_in(self._home)):
             for name in (META, STATE):
                 try:
@@ -252,7 +268,7 @@ class FileSnapshotStore(SnapshotStore):
                 shutil.rmtree(self._home / name)
 
     def _make_folder(self, term: int, index: int) -> str:
-        """Make an unfinished folder; return the id that nobody else has."""
+        """Create the temporary directory for a new snapshot, and return its unique ID."""
         position = f"{term}-{index}-"
         begun = [
             name.removesuffix(UNFINISHED) for name in folders_in(self._home) if name.startswith(position)
@@ -264,20 +280,21 @@ class FileSnapshotStore(SnapshotStore):
             folder = unfinished(self._home / id)
             with suppress(FileExistsError):
                 os.mkdir(folder, 0o700)
-                # Looked up in this order: another sink's folder is finished before it is gone.
+                # Check after the mkdir: another sink with this ID has either its temporary directory, which
+                # makes the mkdir fail, or its final one.
                 if not (self._home / id).exists():
                     return id
                 os.rmdir(folder)
             milliseconds += 1
 
     def _stored(self) -> Sequence[Stored]:
-        """Every snapshot whose meta can be read, newest first."""
+        """Return every snapshot with readable metadata, newest first."""
         while True:
             dropping = self._dropping
             found = self._look()
             if dropping is self._dropping:
                 return sorted(found, key=lambda stored: stored.age, reverse=True)
-            # Those we saw may be gone, and the ones they gave way to unseen.
+            # Snapshots were deleted during the scan, which may also have missed their replacements. Retry.
 
     def _look(self) -> Sequence[Stored]:
         found = []
@@ -287,15 +304,15 @@ class FileSnapshotStore(SnapshotStore):
             try:
                 found.append(read_meta(self._home / name))
             except FileNotFoundError:
-                pass  # dropped meanwhile
+                pass  # Deleted concurrently.
             except StorageError as error:
                 self._complain(name, str(error))
         return found
 
     def _complain(self, name: str, text: str) -> None:
-        if self._complaints.get(name) != text:  # list() is called again and again
+        if self._complaints.get(name) != text:  # Log each problem once, because list() is called often.
             self._complaints[name] = text
-            _log.error("leaving out the snapshot %s: %s", name, text)
+            _log.error("skipping the snapshot %s: %s", name, text)
 
     def _check_once(self, stored: Stored, file: FileIO, expected: Expected) -> None:
         status = os.fstat(file.fileno())

@@ -1,4 +1,4 @@
-"""One snapshot in memory: for tests and the simulator, and for state that may be lost."""
+"""An in-memory snapshot store, for tests, simulations and state that can be lost."""
 
 from __future__ import annotations
 
@@ -18,17 +18,15 @@ VERSION = 1
 
 
 class InmemSnapshotStore(SnapshotStore):
-    """Keeps the newest snapshot that was closed, and nothing when the process ends.
+    """A thread-safe store that keeps the newest complete snapshot in memory.
 
-    hashicorp/raft shows one from its creation on.  Here it takes the place of the one before only
-    when it is whole: a leader would otherwise send a follower the first half of a state, and a
-    writer that fails would cost the last good snapshot.
-
-    Any thread may call it.
+    Unlike in hashicorp/raft, a snapshot replaces the previous one only when its sink is closed. Otherwise a
+    leader could send a follower a partial state, and a failed write would destroy the last good snapshot.
     """
 
     def __init__(self) -> None:
-        self._whole: list[_Whole] = []  # one, but for an instant: appending and removing are atomic
+        # Holds more than one snapshot only briefly. Appending and removing are atomic, so no lock is needed.
+        self._whole: list[_Whole] = []
         self._numbers = count(1)
 
     def create(
@@ -41,8 +39,8 @@ class InmemSnapshotStore(SnapshotStore):
         transport: Transport,
     ) -> SnapshotSink:
         if version != VERSION:
-            raise ConfigError(f"snapshot version {version!r} cannot be written: it must be {VERSION}")
-        number = next(self._numbers)  # no clock: a simulated run repeats itself
+            raise ConfigError(f"snapshot version must be {VERSION}, got {version!r}")
+        number = next(self._numbers)  # A counter rather than a timestamp, to keep simulations deterministic.
         meta = SnapshotMeta(
             f"{term}-{index}-{number}", index, term, configuration, configuration_index, 0, version
         )
@@ -55,16 +53,19 @@ class InmemSnapshotStore(SnapshotStore):
     def open(self, id: str) -> tuple[SnapshotMeta, BinaryIO]:
         newest = self._newest()
         if newest is None or newest.meta.id != id:
-            raise RaftError(f"there is no snapshot {id!r} in this store, or no longer")
-        return newest.meta, BytesIO(newest.state)  # shares the bytes until somebody writes
+            raise RaftError(
+                f"there is no snapshot {id!r} in this store; it may have been replaced by a newer one"
+            )
+        return newest.meta, BytesIO(newest.state)  # BytesIO is copy-on-write.
 
     def take(self, whole: _Whole) -> None:
-        """Show ``whole`` unless there is a newer one already."""
+        """Make a completed snapshot visible, unless the store already has a newer one."""
         self._whole.append(whole)
         newest = self._newest()
         for other in tuple(self._whole):
-            if newest is not None and other.age < newest.age:  # never one that came meanwhile
-                with suppress(ValueError):  # another thread was faster
+            # Never remove a newer one that was added concurrently.
+            if newest is not None and other.age < newest.age:
+                with suppress(ValueError):  # Another thread removed it first.
                     self._whole.remove(other)
 
     def _newest(self) -> _Whole | None:
@@ -115,6 +116,6 @@ class _InmemSink(SnapshotSink):
 
     def _open_state(self) -> bytearray:
         if self._state is None:
-            what = "closed: it cannot be written to any more" if self._closed else "cancelled: begin another"
-            raise RaftError(f"the snapshot {self.id} is {what}")
+            what = "is closed and cannot be written to" if self._closed else "was canceled. Create a new one"
+            raise RaftError(f"the snapshot {self.id} {what}")
         return self._state

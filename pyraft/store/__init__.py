@@ -1,4 +1,8 @@
-"""State machines to put on top of a Raft server: a store of keys, with expectations, watches and loans."""
+"""State machines to run on a Raft server.
+
+``Store`` is a key-value store with compare-and-set, watches, locks and queues. ``Replicated`` turns an
+ordinary class into a state machine. ``Sessions`` wraps any state machine and deduplicates retried commands.
+"""
 
 from __future__ import annotations
 

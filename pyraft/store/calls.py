@@ -1,7 +1,7 @@
-"""Methods that are called over a cluster: ``@command``, ``@query``, and calls as bytes.
+"""The ``@command`` and ``@query`` decorators, and the encoding of method calls.
 
-A call is ``[1, name, arguments]`` in msgpack.  Defaults are filled in by the caller, so that servers with
-other defaults do not differ.
+A call is encoded as the msgpack array ``[1, name, arguments]``. The caller fills in default arguments, so
+that servers whose code has different defaults still apply the same call.
 """
 
 from __future__ import annotations
@@ -24,15 +24,17 @@ VERSION = 1
 MARK = "__pyraft_call__"
 
 _HEAD, _QUERY = b"\x93\x01", b"\x93\xcc\x01"
-"""How a call begins.  A query has the version in two bytes instead of one, which is the same number to who reads it."""
+"""The first bytes of a command and of a query. A query encodes the version in two bytes instead of one, which
+marks it as a query without changing the decoded value.
+"""
 
 
 class UnknownCall(Exception):
-    """This version of a class has no such method, or it takes other arguments."""
+    """This version of the class has no such method, or the method takes different arguments."""
 
 
 class Call:
-    """What a server and a caller need to know of a method."""
+    """The kind, name and signature of a ``@command`` or ``@query`` method."""
 
     def __init__(self, kind: Literal["command", "query"], method: Callable[..., Any]) -> None:
         self.kind = kind
@@ -45,15 +47,17 @@ class Call:
     def _check(self, method: Callable[..., Any]) -> None:
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
             raise ConfigError(
-                f"@{self.kind} {self.name} is no plain function: write it without async and yield"
+                f"@{self.kind} {self.name} must be a regular function, not a coroutine or generator. Remove "
+                "async and yield"
             )
         if any(one.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD) for one in self.parameters):
             raise ConfigError(
-                f"@{self.kind} {self.name} takes * or **: name its parameters, or take a list or dict"
+                f"@{self.kind} {self.name} cannot take *args or **kwargs. Name each parameter, or take a "
+                "list or dict"
             )
 
     def arguments(self, given: tuple[Any, ...], named: dict[str, Any]) -> list[Any]:
-        """One for each parameter."""
+        """Return one value for each parameter, in order, with the defaults filled in."""
         if not named and len(given) == len(self.parameters) == self.positional:
             return list(given)
         try:
@@ -64,15 +68,17 @@ class Call:
         return list(bound.arguments.values())[1:]
 
     def takes(self, count: int) -> bool:
-        """Whether so many arguments are enough and not too many.  Older callers know fewer parameters."""
+        """Return whether the method accepts ``count`` arguments. Older callers may omit parameters that have
+        defaults.
+        """
         missing = self.parameters[count:]
         return count <= len(self.parameters) and all(one.default is not Parameter.empty for one in missing)
 
     def run(self, owner: Any, arguments: list[Any]) -> Any:
-        """Call the method of ``owner``.
+        """Call the method on ``owner`` and return its result.
 
         Raises:
-            UnknownCall: it takes other arguments.
+            UnknownCall: The method does not accept this number of arguments.
         """
         if not self.takes(len(arguments)):
             raise UnknownCall(f"{self.name} with {len(arguments)} arguments")
@@ -87,14 +93,18 @@ class Call:
 
 
 def _new(default: Any) -> Any:
-    """As from a caller who fills it in: one that commands had changed would be another one after the next start."""
+    """Copy a mutable default, as if the caller had sent it.
+
+    If commands shared and modified the default, a restart would reset it on one server only.
+    """
     return deepcopy(default) if isinstance(default, list | dict | set) else default
 
 
 def command(method: F) -> F:
-    """Mark a method of a ``Replicated`` that changes its state: every server runs it, in the same order.
+    """Mark a method of a ``Replicated`` subclass as a command, which may change the state.
 
-    What it raises is the caller's CommandFailedError.  It depends on the state and its arguments only.
+    Every server runs the same commands in the same order, so the method must be deterministic: it may depend
+    only on the state and its arguments. If it raises an exception, the client receives a CommandFailedError.
     """
     call = Call("command", method)
 
@@ -108,7 +118,9 @@ def command(method: F) -> F:
 
 
 def query(method: F) -> F:
-    """Mark a method of a ``Replicated`` that reads its state, and changes nothing: one server runs it."""
+    """Mark a method of a ``Replicated`` subclass as a query, which runs on one server and must not change the
+    state.
+    """
     call = Call("query", method)
 
     @wraps(method)
@@ -121,18 +133,24 @@ def query(method: F) -> F:
 
 
 def encode_call(method: Callable[Concatenate[Any, P], Any], *args: P.args, **kwargs: P.kwargs) -> bytes:
-    """A call of ``method``, as ``Accounts.deposit``, for ``Raft.apply`` if it is a command.
+    """Encode a call of ``method``. If the method is a command, the result can be passed to ``Raft.apply``.
+
+    Args:
+        method: A ``@command`` or ``@query`` method, taken from the class, such as ``Accounts.deposit``.
 
     Raises:
-        ConfigError: it is neither a command nor a query, or the arguments do not fit or cannot be sent.
+        ConfigError: The method is not a command or query, or the arguments do not match its signature or
+            cannot be encoded.
         CommandTooLargeError: The arguments contain too many values.
     """
     call = getattr(method, MARK, None)
     if not isinstance(call, Call):
-        raise ConfigError(f"{str(method)[:200]} is neither a @command nor a @query: pass it as Class.method")
+        raise ConfigError(
+            f"expected a @command or @query method, got {str(method)[:200]}. Pass it as Class.method"
+        )
     if inspect.ismethod(method):
         raise ConfigError(
-            f"{call.name} is the method of one object: pass it as {type(method.__self__).__name__}.{call.name}"
+            f"{call.name} is a bound method. Pass it as {type(method.__self__).__name__}.{call.name}"
         )
     packed = pack([VERSION, call.name, call.arguments(args, kwargs)])
     check_limits(packed, f"the call of {call.name}")
@@ -140,17 +158,17 @@ def encode_call(method: Callable[Concatenate[Any, P], Any], *args: P.args, **kwa
 
 
 def is_query(data: bytes) -> bool:
-    """Whether ``data`` calls what is a query in the program that sent it."""
+    """Return whether the sender encoded ``data`` as a call of a query."""
     return data.startswith(_QUERY)
 
 
 def decode_call(data: bytes) -> tuple[str, list[Any]]:
-    """The name and the arguments.
+    """Return the method name and the arguments of an encoded call.
 
     Raises:
-        ConfigError: ``data`` is no call.
+        ConfigError: ``data`` is not an encoded call.
     """
     match unpack(data):
         case [int(version), str(name), list(arguments)] if version == VERSION and version is not True:
             return name, arguments
-    raise ConfigError(f"these {len(data)} bytes are no call of a method: make them with encode_call")
+    raise ConfigError(f"the data ({len(data)} bytes) is not a method call. Create it with encode_call")

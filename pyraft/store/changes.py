@@ -1,6 +1,6 @@
-"""The latest changes, for those who follow them: bounded in bytes, and nobody is waited for.
+"""The values that a ``Store`` returns to readers, and the history of recent changes that serves watches.
 
-What a ``Store`` shows to those who read it.
+The history is limited in size and never waits for a slow watcher.
 """
 
 from __future__ import annotations
@@ -10,46 +10,47 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 OVERHEAD = 100
-"""Bytes that a key costs beside its text and value, about."""
+"""The approximate memory used per key, in bytes, in addition to the key and value themselves."""
 
 _MOST_LOOKED_AT = 10_000
 
 
 Change = tuple[str, bytes | None]
-"""A key and its new value, None if it was deleted.  Plain tuples: the garbage collector soon leaves them alone."""
+"""A key and its new value, or None if it was deleted. The garbage collector stops tracking plain tuples."""
 
 
 class Recent:
-    """A ring of changes by the log index of the command that made them.
+    """A ring buffer of recent changes, ordered by the log index of the command that made them.
 
-    A state that was restored may be older than what was there before, so a cursor of that time is none of this one's,
-    although it is smaller than the next commands.
+    A restored state may be older than the state it replaced. A cursor from before the restore is then
+    invalid, even though it is lower than the indexes of the commands that follow.
     """
 
     def __init__(self, most_bytes: int, start: int = 0) -> None:
-        """Begin with the state after the command at ``start``."""
+        """Start an empty history at the state after the command at index ``start``."""
         self._start = start
-        self._first_command = 0  # the index of the first one behind that; 0 = there was none yet
-        self._floor = 0  # what happened up to this index is not here any more
+        # The index of the first command after ``start``, or 0 if there has been none.
+        self._first_command = 0
+        self._floor = 0  # Changes up to this index have been evicted.
         self._most_bytes = most_bytes
         self._bytes = 0
-        self._first = 0  # place of the oldest; those in front of it are removed now and then
+        self._first = 0  # The position of the oldest change. Evicted slots before it are removed in bulk.
         self._indexes: list[int] = []
         self._changes: list[Change | None] = []
 
     def begin(self, index: int) -> None:
-        """A command is applied, whether it changes something or not."""
+        """Record that the command at ``index`` is being applied, whether or not it changes a key."""
         self._first_command = self._first_command or index
 
     def reaches(self, cursor: int) -> bool:
-        """Whether all is here that has happened after ``cursor``."""
+        """Return whether the history contains every change after ``cursor``."""
         if cursor == self._start:
             return not self._floor
-        # Before the first command no other cursor is of this time, however small it is.
+        # Any other cursor below the first command was issued for a different state.
         return self._first_command > 0 and cursor >= max(self._floor, self._first_command)
 
     def add(self, index: int, change: Change) -> None:
-        """Note a change; the oldest give way."""
+        """Append a change, evicting the oldest ones if the history exceeds its size limit."""
         self._indexes.append(index)
         self._changes.append(change)
         self._bytes += _size(change)
@@ -57,9 +58,13 @@ class Recent:
             self._drop_oldest()
 
     def after(self, cursor: int, last: int, most_bytes: int) -> tuple[int, list[tuple[int, Change]]]:
-        """What happened after ``cursor``, and up to which index that is all; ``last`` is the latest one.
+        """Return the index up to which the result is complete, and the changes after ``cursor``.
 
-        Whole commands, as many as fit, and one at least.  Only if it ``reaches`` that cursor.
+        The result contains at least one command and never part of a command. The history must cover
+        ``cursor``.
+
+        Args:
+            last: The index of the last applied command.
         """
         start = place = bisect_right(self._indexes, cursor, self._first)
         end, size = len(self._indexes), 0
@@ -77,7 +82,7 @@ class Recent:
         return last, [(index, change) for index, change in found if change is not None]
 
     def _drop_oldest(self) -> None:
-        """What else the same command did is below the floor then, too, so nobody is told a part of it."""
+        """Evict the oldest change. The floor then excludes its entire command, so no reader sees part of one."""
         change = self._changes[self._first]
         assert change is not None
         self._floor = self._indexes[self._first]
@@ -95,37 +100,37 @@ def _size(change: Change) -> int:
 
 
 class Entry(NamedTuple):
-    """A key as it was at some index."""
+    """A key with its value and revision."""
 
     key: str
     value: bytes
     revision: int
-    """The log index of the command that wrote it last."""
+    """The log index of the command that last wrote the key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Neighbouring keys, all as they were after the command at ``index``."""
+    """A range of consecutive keys, all read from the state after the command at ``index``."""
 
     entries: list[Entry]
     index: int
     more: bool
-    """There are others behind the last one: ask again with ``after`` = its key."""
+    """Whether more keys follow. To get them, pass the last key of this page as ``after``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """What happened since a cursor, each key once, as it is now; or everything there is.
+    """The latest value of each key that changed since a cursor, or a full snapshot of the keys.
 
-    Whoever has the state at the cursor and does this has the state at ``index``.
+    Applying these changes to the state at the cursor produces the state at ``index``.
     """
 
     index: int
-    """The next cursor."""
+    """The cursor to use for the next request."""
     puts: dict[str, Entry]
     deletes: list[str]
     is_whole: bool
-    """``puts`` is the whole state: forget every key that is not in it."""
+    """Alias of ``is_full``."""
 
     @property
     def is_full(self) -> bool:
@@ -134,10 +139,10 @@ class Changes:
 
 
 class Sizes(NamedTuple):
-    """For metrics."""
+    """The size of a ``Store``, for metrics."""
 
     keys: int
     bytes: int
-    """Of keys, values and items, and about what they cost beside that."""
+    """The total size of all keys, values and queue items, including an estimate of their overhead."""
     tickets: int
-    """Loans, and places in lines for them."""
+    """The number of grants plus the number of waiting requests."""

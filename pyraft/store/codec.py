@@ -1,9 +1,10 @@
-"""msgpack as the log, snapshots and the wire have it: the same bytes and the same refusals on every server.
+"""The msgpack encoding used in the log, in snapshots and on the wire, and the encoding of command results.
 
-Answers to commands as bytes: what sessions store, and what travels to clients.
+Every server must produce the same bytes for a value and reject the same values.
 
-``[0, value]``, or ``[1, kind, text, value]`` for what the command raised.  The texts of the library's
-own errors are made by whoever reads them: servers of two versions must store the same bytes.
+Sessions store, and clients receive, a result as ``[0, value]`` on success or ``[1, kind, text, value]`` if
+the command raised an exception. Servers of different versions must store identical bytes, so the library's
+own errors are stored without text, and the reader builds the message. See ``StableText`` for the exceptions.
 """
 
 from __future__ import annotations
@@ -38,14 +39,14 @@ which is that of msgpack's C extension."""
 _IS_PURE_PYTHON = msgpack.Unpacker.__module__ == "msgpack.fallback"
 
 MOST_TEXT = 2000
-"""Characters of an exception's text that are kept."""
+"""The maximum number of characters stored from an exception's message."""
 
 
 def pack(value: Any) -> bytes:
-    """The bytes of ``value``.
+    """Encode ``value`` as msgpack.
 
     Raises:
-        ConfigError: it has something that msgpack does not know, or is nested too deeply.
+        ConfigError: The value contains an unsupported type, or is nested too deeply.
     """
     try:
         try:
@@ -54,16 +55,17 @@ def pack(value: Any) -> bytes:
             packed = pack_nested(value, partial(_encode, msgpack.Packer()), _FORMAT_DEPTH)
     except (ValueError, TypeError, OverflowError, RecursionError) as error:
         raise ConfigError(
-            f"it cannot be packed ({error}): use None, bool, int of 64 bits, float, str, bytes, list and dict"
+            f"cannot encode the value: {error}. Use None, bool, int (up to 64 bits), float, str, bytes, "
+            "list or dict"
         ) from error
     return packed
 
 
 def unpack(data: bytes) -> Any:
-    """The value that ``data`` holds, and nothing else.
+    """Decode the single msgpack value in ``data``.
 
     Raises:
-        ConfigError: it is not one value of msgpack.
+        ConfigError: ``data`` is not exactly one msgpack value.
     """
     try:
         # Pure-Python msgpack has no depth limit other than the interpreter's recursion limit.
@@ -74,7 +76,7 @@ def unpack(data: bytes) -> Any:
                 pass
         return unpack_nested(data, _FORMAT_DEPTH)
     except (ValueError, TypeError, OverflowError, RecursionError) as error:
-        raise ConfigError(f"these {len(data)} bytes are not one value of msgpack: {error}") from error
+        raise ConfigError(f"the data ({len(data)} bytes) is not a single msgpack value: {error}") from error
 
 
 def unpack_request(body: bytes) -> Any:
@@ -102,7 +104,10 @@ ANSWER_GONE = "AnswerGone"
 
 
 def pack_answer(value: Any) -> bytes:
-    """The stored answer of a command that returned ``value``."""
+    """Encode the result of a command that returned ``value``. ``read_answer`` decodes it.
+
+    If msgpack cannot encode the value, the result is an error of kind ``ResultNotSendable``.
+    """
     try:
         return pack([0, value])
     except ConfigError:
@@ -110,14 +115,17 @@ def pack_answer(value: Any) -> bytes:
 
 
 def pack_refusal(error: BaseException) -> bytes:
-    """The stored answer of a command that raised ``error``."""
+    """Encode the result of a command that raised ``error``. ``read_answer`` raises the corresponding
+    exception.
+    """
     try:
         packed = pack([1, *_fields_of(error)])
         if isinstance(error, ConflictError):
-            unpack(packed)  # some keys can be packed, and nobody can read them
+            unpack(packed)  # Some keys, such as tuples, can be encoded but not decoded.
         return packed
     except Exception:
-        # A program raises our errors, too, with anything in them.  Without an answer it would be applied again.
+        # An application can raise the library's errors with arbitrary values in them. A result must still be
+        # stored, or a retry would apply the command again.
         return pack([1, *_fields_of_its_own(error)])
 
 
@@ -138,45 +146,46 @@ def _fields_of(error: BaseException) -> list[Any]:
 
 def _fields_of_its_own(error: BaseException) -> list[Any]:
     kind = _storable(type(error).__name__)
-    # Without a text it would be taken for a refusal of ours of the same name, and sent again.
+    # Without text, the client would mistake this for the library's error of the same name and might retry.
     return [kind, _text_of(error) or (kind if kind in _TEXTS else ""), None]
 
 
 def refusal(kind: str, value: Any = None) -> CommandFailedError:
-    """A refusal of the library's own, by its name in ``_TEXTS``."""
+    """Create one of the library's own command errors. ``kind`` is a key of ``_TEXTS``."""
     return CommandFailedError(kind, _TEXTS[kind](value), value)
 
 
 def read_answer(data: bytes) -> Any:
-    """The value that a command returned.
+    """Decode a command result: return the command's value, or raise the error that it failed with.
 
     Raises:
         ConflictError, StateFullError, SessionEndedError, NotAppliedError, OutcomeUnknownError,
-        CommandFailedError: what it was refused with.
-        ConfigError: ``data`` is no stored answer.
+            CommandFailedError: The command failed with this error.
+        ConfigError: ``data`` is not an encoded result.
     """
     try:
         answer = unpack(data)
     except ConfigError:
         if not data.startswith(_VALUE):
             raise
-        # It was packed, and nobody can read it: a dict has lists for keys, as tuples arrive.
+        # The value was encoded but cannot be decoded: a dict has tuple keys, which decode as unhashable
+        # lists.
         raise refusal("ResultNotSendable", "dict") from None
     match answer:
         case [0, value]:
             return value
         case [1, str(kind), str(text), value]:
             raise _error_of(kind, text, value)
-    raise ConfigError(f"these {len(data)} bytes are not the answer to a command")
+    raise ConfigError(f"the data ({len(data)} bytes) is not a command result")
 
 
 def was_not_admitted(answer: bytes) -> bool:
-    """Whether the session refused a command, and with it all behind it, so that this is no command's own answer."""
+    """Return whether the session rejected the command, and therefore all later ones, before it was applied."""
     if answer[1:2] != b"\x01":
         return False
     _, kind, text, value = unpack(answer)
     if kind == "SessionEndedError":
-        return type(value) is int  # else it is an exception of the program's own, of that name
+        return type(value) is int  # Otherwise it is an application exception with the same name.
     return kind in (OUT_OF_ORDER, TOO_MANY_OPEN) and not text
 
 
@@ -199,35 +208,38 @@ def _error_of(kind: str, text: str, value: Any) -> RaftError:
 
 
 _TEXTS: dict[str, Callable[[Any], str]] = {
-    "BadCommand": lambda _: "the bytes are no command that this state machine knows, and nothing was changed",
+    "BadCommand": lambda _: "the state machine does not recognize this command. Nothing was changed",
     "IsQuery": lambda _: (
-        "it is a @query, and was sent as a command; nothing was changed: use Client.call, or call it on the object "
-        "inside of Raft.read"
+        "the method is a @query but was sent as a command. Nothing was changed. Use Client.call, or call "
+        "the method on the object inside Raft.read"
     ),
-    "UnknownQuery": lambda _: "there is no such query with these arguments on the server that was asked",
-    "NotANumber": lambda _: "the key has another value than a whole number of 64 bits, or would get one",
-    "NeedsSession": lambda _: "keys are bound, and things are lent, to a session: send the command with one",
+    "UnknownQuery": lambda _: "the server has no query with this name and these arguments",
+    "NotANumber": lambda _: "the key's value is not a 64-bit integer, or the result would overflow",
+    "NeedsSession": lambda _: (
+        "ephemeral keys, locks and queue items require a session. Send the command with a session"
+    ),
     "WrongShelf": lambda slots: (
-        f"that name belongs to {'a queue' if slots == 0 else f'a lock that {slots} may have at a time'}: use another "
-        f"name, or the same number of slots everywhere"
+        f"this name is in use by {'a queue' if slots == 0 else f'a lock with slots={slots}'}. Use a "
+        "different name, or the same number of slots everywhere"
     ),
     "ResultNotSendable": lambda name: (
-        f"the command was applied, but its result, of type {name}, cannot be sent: return None, bool, int, float, "
-        f"str, bytes, list or dict"
+        f"the command was applied, but its result of type {name} cannot be encoded. Return None, bool, int, "
+        "float, str, bytes, list or dict"
     ),
     "ResultTooLarge": lambda size: (
-        f"the command was applied, but its result of {size} bytes is too large to be kept for a repeated question: "
-        f"return less, and read the rest"
+        f"the command was applied, but its result ({size} bytes) is too large to store for deduplication. "
+        "Return less data, and fetch the rest with a read"
     ),
     OUT_OF_ORDER: lambda next: (
-        f"the session's next command is number {next}, and this one was not applied: send them in order"
+        f"the command was not applied because the session expects sequence number {next} next. Send "
+        "commands in order"
     ),
     TOO_MANY_OPEN: lambda _: (
-        "the session has too many answers that its client has not confirmed, and the command was not applied: send "
-        "it again and say which answers have come"
+        "the command was not applied because the session has too many unacknowledged results. Acknowledge "
+        "the results that have arrived, and retry"
     ),
     ANSWER_GONE: lambda _: (
-        "the command was applied before, and its answer dropped since the client said that it had come"
+        "the command was already applied, and its result was discarded after the client acknowledged it"
     ),
 }
 
@@ -236,7 +248,7 @@ def _text_of(error: BaseException) -> str:
     try:
         return _storable(_stable_str(error))
     except Exception:
-        return ""  # its own __str__ fails
+        return ""  # The exception's __str__ raised.
 
 
 def _storable(text: str) -> str:

@@ -1,11 +1,11 @@
-"""The commands of a ``Store`` as bytes: written by clients and servers, read by ``Store.apply``.
+"""Encoders for the commands of a ``Store``.
 
-Each is ``[1, verb, ...]`` in msgpack.  Both sides use the same checks, so whatever a function here
-returns is a command that the Store understands, and ``check`` refuses everything else before it
-gets into the log.  What gets there by another way is answered, not applied.
+A command is the msgpack array ``[1, verb, ...]``. The encoders and ``Store.apply`` share their validation, so
+the store understands every command built here. ``check`` rejects anything else before it reaches the log. An
+invalid command that reaches the log anyway changes nothing and fails with ``BadCommand``.
 
-A verb or field that is added later must not count until every server is known to have it: servers
-that refuse it would differ from those that apply it.
+A new verb or field must not be used until every server supports it. Otherwise the servers that reject it
+would diverge from those that apply it.
 """
 
 from __future__ import annotations
@@ -33,51 +33,73 @@ def write(
     expect: Mapping[str, int] | None = None,
     bound: bool = False,
 ) -> bytes:
-    """Put and delete keys, all or nothing.  Its answer: the revision, or 0 if there was nothing to delete.
+    """Encode a command that atomically puts and deletes keys.
+
+    The result of the command is the new revision, or 0 if it only deletes and none of the keys existed.
 
     Args:
-        expect: the revision that each of these keys must have, 0 = there is no such key.  Otherwise
-            the answer is a ConflictError.
-        bound: the keys that are put go when the session of this command ends.
+        puts: The values to store, by key.
+        deletes: The keys to delete.
+        expect: The revision that each of these keys must have, or 0 if the key must not exist. If any
+            revision differs, the command changes nothing and fails with ConflictError (compare-and-set).
+        bound: Whether the keys in ``puts`` are ephemeral, that is, deleted when the command's session ends.
 
     Raises:
-        ConfigError, CommandTooLargeError: the Store would never take it.
+        ConfigError: An argument is invalid.
+        CommandTooLargeError: There are too many keys, or the values are too large.
     """
     if isinstance(deletes, str | bytes) or not isinstance(deletes, Iterable):
-        raise ConfigError(f"deletes={_short(deletes)} is not a list of keys: use [key]")
+        raise ConfigError(
+            f"deletes must be a list of keys, got {_short(deletes)}. For a single key, use [key]"
+        )
     return _encode("write", _as_dict("puts", puts), list(deletes), _as_dict("expect", expect), bound)
 
 
 def add(key: str, amount: int = 1) -> bytes:
-    """Add to a number that is kept as decimal text.  Its answer: the new number."""
+    """Encode a command that adds ``amount`` to an integer stored as decimal text. Its result is the new
+    value.
+
+    A missing key counts as 0.
+    """
     return _encode("add", key, amount)
 
 
 def enqueue(shelf: str, item: bytes) -> bytes:
-    """Put an item into a queue.  Its answer: the index, which tells the order."""
+    """Encode a command that appends ``item`` to the queue named ``shelf``.
+
+    The result of the command is its log index, which determines the item's position in the queue.
+    """
     return _encode("stock", shelf, item)
 
 
 def acquire(shelf: str, slots: int = 0, note: bytes = b"") -> bytes:
-    """Stand in line for an item of a queue, or for a lock that so many may have.
+    """Encode a command that requests a lock or a queue item. The command requires a session.
 
-    Its answer: ``[ticket, token, item, attempt]``; a token of 0 says that others are first.  With an attempt all the
-    same it is lent, and the item too large for an answer: ``Store.loans`` has it.
+    The result of the command is ``[ticket, token, item, attempt]``, where ``token`` is the fencing token. If
+    ``token`` and ``attempt`` are both 0, the request is waiting. If only ``token`` is 0, the request was
+    granted but the item is too large for a result; read it with ``Store.grants``.
 
     Args:
-        slots: how many may have the lock at a time; 0 = it is a queue.
-        note: what others see of a holder.
+        shelf: The name of the lock or queue.
+        slots: The maximum number of concurrent holders of the lock, or 0 for a queue.
+        note: Data that other clients can see while this request holds the lock.
     """
     return _encode("take", shelf, slots, note)
 
 
 def release(shelf: str, ticket: int) -> bytes:
-    """Leave the line, or give back what was lent.  Its answer: whether the ticket was still good."""
+    """Encode a command that releases a lock, requeues an item or cancels a waiting request.
+
+    The result of the command is whether the ticket was still valid.
+    """
     return _encode("back", shelf, ticket)
 
 
 def ack(shelf: str, ticket: int) -> bytes:
-    """The item that was lent is used up.  Its answer: whether the ticket was still good."""
+    """Encode a command that acknowledges a granted queue item, which removes it from the queue.
+
+    The result of the command is whether the ticket was still valid.
+    """
     return _encode("done", shelf, ticket)
 
 
@@ -92,10 +114,10 @@ done = ack
 
 
 def check(data: bytes) -> None:
-    """Look at a command that somebody else made, before it gets into the log.
+    """Validate an encoded command from an untrusted source before it is appended to the log.
 
     Raises:
-        ConfigError, CommandTooLargeError: the Store would never take it.
+        ConfigError, CommandTooLargeError: ``data`` is not a valid ``Store`` command.
     """
     check_cost(data)
     decode(data)
@@ -111,37 +133,41 @@ def check_cost(data: bytes) -> None:
 
 
 def decode(data: bytes) -> list[Any]:
-    """``[version, verb, ...]``, with every field as the verb has it.
+    """Decode and validate a command, and return it as ``[version, verb, ...]``.
 
     Raises:
-        ConfigError, CommandTooLargeError: it is no command.
+        ConfigError, CommandTooLargeError: ``data`` is not a valid ``Store`` command.
     """
     command = unpack(data)
     if type(command) is not list or len(command) < 2 or type(command[0]) is not int or command[0] != VERSION:
-        raise ConfigError(f"it is not a command of the Store: it does not begin with [{VERSION}, verb")
+        raise ConfigError(
+            f"the data is not a Store command: expected a list of the form [{VERSION}, verb, ...]"
+        )
     verb = command[1]
     check_fields = _CHECKS.get(verb) if type(verb) is str else None
     if check_fields is None:
-        raise ConfigError(f"the Store has no command {_short(verb)}: use one of {', '.join(_CHECKS)}")
+        raise ConfigError(f"unknown Store command {_short(verb)}: expected one of {', '.join(_CHECKS)}")
     check_fields(command)
     return command
 
 
 def check_key(name: str, key: Any) -> None:
-    """Raise ConfigError unless ``key`` can be one."""
+    """Raise ConfigError unless ``key`` is a valid key. The message refers to it as ``name``."""
     if type(key) is not str or not key:
         if isinstance(key, str) and type(key) is not str:
             raise ConfigError(
                 f"{name} must be a plain str, got {type(key).__name__}, a subclass of str. Pass the .value of an "
                 f"enum member, or convert it with str()"
             )
-        raise ConfigError(f"{name}={_short(key)} is not a text of at least one character")
+        raise ConfigError(f"{name} must be a non-empty str, got {_short(key)}")
     try:
         length = len(key) if key.isascii() else len(key.encode())
     except UnicodeEncodeError as error:
-        raise ConfigError(f"{name}={_short(key)} has half a character: {error.reason}") from error
+        raise ConfigError(f"{name} {_short(key)} cannot be encoded as UTF-8: {error.reason}") from error
     if length > MOST_KEY_BYTES:
-        raise ConfigError(f"{name}={_short(key)} has {length} bytes of UTF-8: use at most {MOST_KEY_BYTES}")
+        raise ConfigError(
+            f"{name} must be at most {MOST_KEY_BYTES} bytes of UTF-8, got {length} bytes: {_short(key)}"
+        )
 
 
 def _encode(verb: str, *fields: Any) -> bytes:
@@ -156,9 +182,11 @@ def _check_write(command: list[Any]) -> None:
     if type(puts) is not dict or type(deletes) is not list or type(expect) is not dict:
         raise ConfigError("write takes a dict of values, a list of keys and a dict of revisions")
     if type(bound) is not bool:
-        raise ConfigError(f"bound={_short(bound)} is neither True nor False")
+        raise ConfigError(f"bound must be True or False, got {_short(bound)}")
     if len(puts) + len(deletes) + len(expect) > MOST_KEYS:
-        raise CommandTooLargeError(f"the command names more than {MOST_KEYS} keys: divide it")
+        raise CommandTooLargeError(
+            f"the command refers to more than {MOST_KEYS} keys. Split it into several commands"
+        )
     size = 0
     for key, value in puts.items():
         check_key("key", key)
@@ -167,9 +195,9 @@ def _check_write(command: list[Any]) -> None:
     for key in deletes:
         check_key("key", key)
         if key in puts:
-            raise ConfigError(f"key {_short(key)} is both put and deleted: decide for one")
+            raise ConfigError(f"cannot both put and delete the key {_short(key)} in one command")
     if len(set(deletes)) != len(deletes):
-        raise ConfigError("a key is deleted twice")
+        raise ConfigError("deletes contains the same key twice")
     for key, revision in expect.items():
         check_key("key", key)
         _check_number(f"the revision of {_short(key)}", revision, 0)
@@ -192,7 +220,7 @@ def _check_take(command: list[Any]) -> None:
     check_key("shelf", command[2])
     _check_number("slots", command[3], 0, MOST_SLOTS)
     if _length_of("note", command[4]) > MOST_NOTE_BYTES:
-        raise ConfigError(f"the note has {len(command[4])} bytes: use at most {MOST_NOTE_BYTES}")
+        raise ConfigError(f"note must be at most {MOST_NOTE_BYTES} bytes, got {len(command[4])}")
 
 
 def _check_ticket(command: list[Any]) -> None:
@@ -213,36 +241,37 @@ _CHECKS: dict[str, Callable[[list[Any]], None]] = {
 
 def _expect_fields(command: list[Any], count: int) -> None:
     if len(command) != count:
-        raise ConfigError(f"the command {command[1]} has {len(command) - 2} fields instead of {count - 2}")
+        raise ConfigError(f"the command {command[1]} must have {count - 2} fields, got {len(command) - 2}")
 
 
 def _length_of(name: str, value: Any) -> int:
     if type(value) is not bytes:
         raise ConfigError(
-            f"{name} is {type(value).__name__} and not bytes: encode it, for example text.encode()"
+            f"{name} must be bytes, got {type(value).__name__}. Encode it first, for example with "
+            "text.encode()"
         )
     return len(value)
 
 
 def _check_size(size: int) -> None:
-    # Before it is packed, lest a gigabyte is copied first.  The server's own limit may be lower.
+    # Check before encoding, to avoid copying a huge value. The server's own limit may be lower.
     if size > LARGEST_MESSAGE_BYTES:
         raise CommandTooLargeError(
-            f"the values have {size} bytes and a command carries at most {LARGEST_MESSAGE_BYTES}: divide them, or "
-            f"keep the bulk elsewhere and store a reference"
+            f"the values total {size} bytes, but a command can carry at most {LARGEST_MESSAGE_BYTES}. Split "
+            "them up, or keep the data elsewhere and store a reference"
         )
 
 
 def _check_number(name: str, value: Any, least: int, most: int = LARGEST_NUMBER) -> None:
     if type(value) is not int or not least <= value <= most:
-        raise ConfigError(f"{name}={_short(value)} is not a whole number from {least} to {most}")
+        raise ConfigError(f"{name} must be an integer between {least} and {most}, got {_short(value)}")
 
 
 def _as_dict(name: str, mapping: Any) -> dict[Any, Any]:
     if mapping is None:
         return {}
     if not isinstance(mapping, Mapping):
-        raise ConfigError(f"{name}={_short(mapping)} is not a dict: use {{key: ...}}")
+        raise ConfigError(f"{name} must be a dict, got {_short(mapping)}")
     return dict(mapping)
 
 
@@ -251,4 +280,4 @@ def _short(value: Any) -> str:
         return repr(value[:80]) + "…" * (len(value) > 80)
     if isinstance(value, int | float) and abs(value) < 1 << 64:
         return repr(value)
-    return f"a {type(value).__name__}"
+    return f"a value of type {type(value).__name__}"

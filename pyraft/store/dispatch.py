@@ -1,4 +1,4 @@
-"""What a server asks of any state machine, whether it has sessions around it or not."""
+"""Command validation and queries for any state machine, whether or not it is wrapped in ``Sessions``."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from .store import Store
 
 
 def check_command(fsm: FSM, data: bytes) -> None:
-    """Look at a command before it gets into the log; of a state machine that cannot tell all are good.
+    """Validate a command before it is appended to the log. Commands of a custom FSM are opaque and always
+    pass.
 
     Raises:
-        ConfigError, CommandTooLargeError: ``fsm`` would never take it.
+        ConfigError, CommandTooLargeError: The command is invalid for ``fsm``.
     """
     inner = _inside(fsm)
     if isinstance(inner, Store):
@@ -38,7 +39,7 @@ def check_command_limits(fsm: FSM, data: bytes) -> None:
 
 
 def answer_query(fsm: FSM, question: bytes) -> bytes:
-    """The answer to a call of a ``@query``, for ``read_answer``.  On any thread."""
+    """Run an encoded ``@query`` call and return its encoded result, for ``read_answer``. Thread-safe."""
     inner = _inside(fsm)
     if isinstance(inner, Replicated):
         return run_query(inner, question)

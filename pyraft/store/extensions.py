@@ -1,6 +1,7 @@
-"""What a client's session adds to an entry of the log, in ``Log.extensions``.
+"""The session metadata of a log entry, stored in ``Log.extensions``.
 
-``pyraft`` and ``[1, kind, ...]`` in msgpack.  Whatever does not begin so is somebody else's.
+The encoding is the marker ``pyraft`` followed by the msgpack array ``[1, kind, ...]``. Extensions without the
+marker belong to the application.
 """
 
 from __future__ import annotations
@@ -18,33 +19,35 @@ LONGEST_TTL = 366 * 86_400.0
 
 
 class Open(NamedTuple):
-    """Open a session; its id is the entry's index."""
+    """A request to open a session. The index of the entry becomes the session ID."""
 
     ttl: float
 
 
 class Do(NamedTuple):
-    """Apply the entry's data once."""
+    """A request to apply the entry's data exactly once, as command ``number`` of a session."""
 
     session: int
-    """0: of nobody; a repeated one is applied again."""
+    """The session ID, or 0 for no session, in which case retries are not deduplicated."""
     number: int
     answered_below: int
-    """The client needs the answers from this number on."""
+    """The lowest sequence number whose result the client still needs."""
     ttl: float
-    """More than 0: a session of this command's own, that nobody keeps alive."""
+    """If positive, the command gets a session of its own, which expires after this many seconds."""
 
 
 class End(NamedTuple):
-    """End a session."""
+    """A request to end a session."""
 
     session: int
     term: int
-    """0: its client says so.  Else a leader of that term, and it counts in its own entries only."""
+    """0 if the client closed the session. Otherwise the term of the leader that expired it; the request then
+    takes effect only in an entry of that term.
+    """
 
 
 class SetLimit(NamedTuple):
-    """Change a limit by which ``apply`` decides."""
+    """A request to change a replicated limit that affects how entries are applied."""
 
     name: str
     value: int
@@ -54,50 +57,63 @@ Extension = Open | Do | End | SetLimit
 
 
 def open_session(ttl: float) -> bytes:
-    """Open a session that ends once nobody has heard of its client for ``ttl`` seconds."""
+    """Encode an extension that opens a session, which expires after ``ttl`` seconds without contact from its
+    client.
+    """
     return _encode("open", _seconds(ttl))
 
 
 def do(session: int = 0, number: int = 0, answered_below: int = 0, ttl: float = 0.0) -> bytes:
-    """Apply the entry's data as command ``number``, from 1 on, of a session; by itself, of none.
+    """Encode an extension that applies the entry's data as a command of a session.
 
     Args:
-        answered_below: the client has the answers of those before, and they may be forgotten.
-        ttl: seconds; more than 0 = what the command binds to a session belongs to one of its own, which
-            nobody keeps alive.
+        session: The session ID, or 0 to apply the command without deduplication.
+        number: The command's sequence number in the session, starting at 1. Must be 0 without a session.
+        answered_below: The client has received the results of all commands below this number, so the session
+            may discard them.
+        ttl: If positive, the command's ephemeral keys and grants belong to a new session that cannot be kept
+            alive and expires after this many seconds.
     """
     return _encode("do", session, number, answered_below, _seconds(ttl))
 
 
 def end_session(session: int, term: int = 0) -> bytes:
-    """End a session: with term 0 for its client, else as the leader of that term found it silent."""
+    """Encode an extension that ends a session.
+
+    Args:
+        term: 0 if the client closes the session, or the term of the leader that expires it.
+    """
     return _encode("end", session, term)
 
 
 def set_limit(name: str, value: int) -> bytes:
-    """Change ``sessions``, the most that may be open, or a limit of the state machine's own."""
+    """Encode an extension that sets a limit: ``sessions`` (the maximum number open) or one that the FSM
+    defines.
+    """
     return _encode("set", name, value)
 
 
 def read_extension(log: Log) -> Extension | None:
-    """What the entry says about sessions; None if it says nothing.
+    """Return the session metadata of ``log``, or None if it has none.
 
     Raises:
-        ConfigError: it is meant to say something, and nobody knows what.
+        ConfigError: The extensions start with the marker but are malformed or of an unknown version.
     """
     data = log.extensions
     if not data.startswith(MARK):
         return None
     fields = unpack(data[len(MARK) :])
     if type(fields) is not list or len(fields) < 2 or type(fields[0]) is not int or fields[0] != VERSION:
-        raise ConfigError(f"the extensions of entry {log.index} are of another version of pyraft")
+        raise ConfigError(
+            f"the extensions of entry {log.index} were written by a different version of pyraft"
+        )
     return _checked(fields)
 
 
 def session_of(log: Log) -> int:
-    """The session on whose behalf the entry was sent, 0 for none.
+    """Return the ID of the session that ``log`` belongs to, or 0 if there is none.
 
-    For the ``apply`` of a state machine inside ``Sessions``.
+    Call this from the ``apply`` method of a state machine that is wrapped in ``Sessions``.
     """
     if not log.extensions:
         return 0
@@ -116,7 +132,8 @@ def _encode(*fields: Any) -> bytes:
 
 
 def _checked(fields: list[Any]) -> Extension:
-    if len(fields) == 6 and fields[1] == "do":  # nearly every entry: without the price of the patterns below
+    # Fast path for nearly every entry: the match statement below is slower.
+    if len(fields) == 6 and fields[1] == "do":
         _, _, session, number, below, ttl = fields
         if (
             (_is_count(session) and _is_count(number) and _is_count(below))
@@ -132,14 +149,16 @@ def _checked(fields: list[Any]) -> Extension:
         case ["set", str(name), value] if _is_count(value) and 0 < len(name) <= 100:
             return SetLimit(name, value)
     raise ConfigError(
-        f"the arguments say nothing about a session: ttl is seconds up to {LONGEST_TTL:.10g}, numbers are whole and "
-        f"not negative, and a command has a number from 1 on if it has a session, else 0"
+        f"invalid session arguments: ttl must be at most {LONGEST_TTL:.10g} seconds, numbers must be "
+        "non-negative integers, and the sequence number must be at least 1 with a session and 0 without one"
     )
 
 
 def _seconds(ttl: Any) -> float:
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 <= ttl <= LONGEST_TTL:
-        raise ConfigError(f"ttl={str(ttl)[:80]!r} is not a number of seconds up to {LONGEST_TTL:.10g}")
+        raise ConfigError(
+            f"ttl must be a number between 0 and {LONGEST_TTL:.10g} seconds, got {str(ttl)[:80]!r}"
+        )
     return float(ttl)
 
 

@@ -88,7 +88,7 @@ def pack_nested(value: Any, encode: Callable[[Any], bytes | Container], max_dept
     while True:
         for item in items:
             if len(parents) > max_depth:
-                raise ValueError(f"it is nested more than {max_depth} levels deep")
+                raise ValueError(f"the value is nested more than {max_depth} levels deep")
             encoded = encode(item)
             if isinstance(encoded, bytes):
                 pieces.append(encoded)
@@ -148,7 +148,7 @@ def unpack_nested(
             raise ValueError("the input is incomplete")
         if kind in (ARRAY, MAP):
             if len(stack) > max_depth:
-                raise ValueError(f"it is nested more than {max_depth} levels deep")
+                raise ValueError(f"the value is nested more than {max_depth} levels deep")
             stack.append(_Open([], list if kind == ARRAY else _dict_of, length=length))
             at = content
         elif kind == EXTENSION and containers and data[content - 1] in containers:

@@ -1,4 +1,4 @@
-"""A class of one's own as a state machine: its attributes are the state, its methods the commands."""
+"""``Replicated``, a base class whose attributes are the replicated state and whose methods are the commands."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ _ATOMS = (type(None), bool, int, float, str, bytes)
 
 
 class UpdateNeededError(Exception):
-    """The log has a command that this server's version of the class does not have."""
+    """The log contains a command that this server's version of the class does not define."""
 
 
 class _Inside:
-    """What a ``Replicated`` has beside its state.
+    """The bookkeeping of a ``Replicated`` object, kept apart from its replicated state.
 
     Attributes:
-        lock: held by whoever runs a method.
-        state: None until a server uses the object.
+        lock: Held while a command or query runs.
+        state: The tracker of the object's attributes, or None until a server uses the object.
     """
 
     def __init__(self) -> None:
@@ -48,7 +48,10 @@ class _Inside:
 
     @contextmanager
     def changing(self, name: str) -> Iterator[None]:
-        """Around a command: of a cluster, or of an object that belongs to none, as in a test."""
+        """Hold the lock while a command runs, and reject a direct call once a server uses the object.
+
+        Direct calls are allowed on an object that belongs to no server, as in a unit test.
+        """
         with self.lock:
             if self.state is not None and not self.is_applying:
                 raise ConfigError(DIRECT_CALL.format(name, name))
@@ -56,38 +59,43 @@ class _Inside:
 
 
 class Replicated(FSM):
-    """Subclass it, set attributes in ``__init__``, and mark methods with ``@command`` and ``@query``.
+    """A base class for state machines written as ordinary Python classes.
 
-    Attributes hold None, bool, int, float, str, bytes, list, dict, tuple and set; other values are refused.
-    Snapshots have all of them.  An attribute that a new version of the class adds has the value of its
-    ``__init__`` where a snapshot is older.
+    Set the initial state as attributes in ``__init__``, and mark methods with ``@command`` and ``@query``.
 
-    New commands need new servers first: one that does not know a command in the log stops and says so.
+    Attributes may hold None, bool, int, float, str, bytes, list, dict, tuple and set. Other values raise
+    ConfigError. Snapshots include every attribute. If a new version of the class adds an attribute, restoring
+    an older snapshot gives it the value set by ``__init__``.
+
+    Upgrade all servers before using a new command. A server that finds an unknown command in the log stops
+    with an error.
     """
 
     __slots__ = ("_replicated",)
     _replicated: _Inside
 
     def __new__(cls, *_: Any, **__: Any) -> Self:
-        """An object whose ``__init__`` need not call this class's."""
+        """Set up the bookkeeping here, so that subclasses need not call ``super().__init__()``."""
         made = super().__new__(cls)
         object.__setattr__(made, "_replicated", _Inside())
         return made
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Refuse methods that would hide what a state machine needs, or lose their mark."""
+        """Reject a command or query that shadows an ``FSM`` method, and an override that omits the decorator."""
         super().__init_subclass__(**kwargs)
         for name, value in vars(cls).items():
             is_marked = isinstance(getattr(value, MARK, None), Call)
             if is_marked and hasattr(Replicated, name):
                 raise ConfigError(
-                    f"{cls.__name__}.{name} has a name that state machines need: choose another one"
+                    f"{cls.__name__}.{name} shadows a method that the state machine needs. Rename it"
                 )
             if callable(value) and not is_marked and hasattr(getattr(super(cls, cls), name, None), MARK):
-                raise ConfigError(f"{cls.__name__}.{name} replaces a command or query: mark it as one, too")
+                raise ConfigError(
+                    f"{cls.__name__}.{name} overrides a command or query, so it also needs @command or @query"
+                )
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Take plain values only: any other would be missing, or something else, after a restart."""
+        """Reject values that a snapshot cannot store, because they would be lost or altered by a restart."""
         if type(value) not in PLAIN and not is_method(self, name):
             raise ConfigError(
                 UNSUPPORTED_ASSIGNMENT.format(f"{type(self).__name__}.{name}", type(value).__name__)
@@ -95,12 +103,16 @@ class Replicated(FSM):
         object.__setattr__(self, name, value)
 
     def apply(self, log: Log) -> Any:
-        """Run the command that the entry names; what it raises is its answer."""
+        """Run the command in ``log`` and return its result. An exception that it raises is reported to the
+        caller.
+        """
         try:
             name, arguments = decode_call(log.data)
         except ConfigError:
             raise refusal("BadCommand") from None
-        if is_query(log.data):  # whatever it is here, so that all servers agree; and it must stop none
+        # Trust the sender's marker rather than the local class, so that all servers agree and none of them
+        # stops.
+        if is_query(log.data):
             raise refusal("IsQuery")
         inside = self._replicated
         with inside.lock, applying():
@@ -113,53 +125,57 @@ class Replicated(FSM):
                 result = call.run(self, arguments)
             except UnknownCall as unknown:
                 raise UpdateNeededError(
-                    f"{type(self).__name__} has no command {str(unknown)[:200]!r} here, and who sent it has: update "
-                    f"this server's program; or give it the method back, if a newer one is without it"
+                    f"{type(self).__name__} has no command {str(unknown)[:200]!r} on this server, but the "
+                    "log contains it. Upgrade the application on this server, or restore the method if a "
+                    "newer version removed it"
                 ) from None
             finally:
                 inside.is_applying = False
             return _detached(result)
 
     def snapshot(self) -> bytes:
-        """All attributes."""
+        """Return all attributes, serialized."""
         with self._replicated.lock:
             return _MAGIC + self._take_part().pack(self)
 
     def restore(self, source: BinaryIO) -> None:
-        """Set all attributes as they were."""
+        """Replace all attributes with those in the snapshot."""
         data = _read_all(source)
         if not data.startswith(_MAGIC):
-            raise CorruptStoreError(f"the snapshot is of another state machine: it begins with {data[:40]!r}")
+            raise CorruptStoreError(
+                f"the snapshot belongs to a different state machine: it starts with {data[:40]!r}"
+            )
         try:
             state = unpack_state(data[len(_MAGIC) :])
         except (ValueError, TypeError) as error:
-            raise CorruptStoreError(f"the snapshot is not whole: {error}") from error
+            raise CorruptStoreError(f"the snapshot is truncated or corrupt: {error}") from error
         with self._replicated.lock:
             self._take_part().replace(self, state)
 
     def store_configuration(self, index: int, configuration: Configuration) -> None:
-        """A server has the object, though there may be no command yet."""
-        with self._replicated.lock, suppress(ConfigError):  # apply() tells that to whoever sends a command
+        """Mark the object as used by a server, which rejects direct calls even before the first command."""
+        # apply() reports the error to the sender of each command.
+        with self._replicated.lock, suppress(ConfigError):
             self._take_part()
 
     def is_fatal(self, error: Exception) -> bool:
-        """Whether this server alone cannot go on; a command that it does not know is such a reason."""
+        """Return whether ``error`` must stop this server, as an unknown command does."""
         return isinstance(error, UpdateNeededError) or super().is_fatal(error)
 
     def _take_part(self) -> Attributes:
-        """From now on the state is the cluster's."""
+        """Mark the object as used by a server, and return the tracker of its attributes."""
         inside = self._replicated
         if inside.state is None:
             inside.state = Attributes(self)
         return inside.state
 
 
-# No base class: programs have classes of both, in either order.
+# Registered rather than inherited, so that a subclass can list both classes as bases in either order.
 ConfigurationStore.register(Replicated)
 
 
 def run_query(owner: Replicated, question: bytes) -> bytes:
-    """The stored answer to a call of a ``@query``.  On any thread."""
+    """Run an encoded ``@query`` call on ``owner`` and return the encoded result. Thread-safe."""
     try:
         check_limits(question, "the query")
     except (ConfigError, CommandTooLargeError) as error:
@@ -172,7 +188,7 @@ def run_query(owner: Replicated, question: bytes) -> bytes:
     if call is None:
         return pack_refusal(refusal("UnknownQuery"))
     try:
-        with owner._replicated.lock:  # the answer may be a part of the state
+        with owner._replicated.lock:  # Encode under the lock: the result may refer to the state.
             return pack_answer(call.run(owner, arguments))
     except UnknownCall:
         return pack_refusal(refusal("UnknownQuery"))
@@ -181,7 +197,7 @@ def run_query(owner: Replicated, question: bytes) -> bytes:
 
 
 def check_call(owner: Replicated, data: bytes) -> None:
-    """Raise ConfigError unless ``data`` calls a command that ``owner`` knows."""
+    """Raise ConfigError unless ``data`` is a valid call of one of ``owner``'s commands."""
     check_limits(data)
     name, arguments = decode_call(data)
     if is_query(data):
@@ -189,8 +205,8 @@ def check_call(owner: Replicated, data: bytes) -> None:
     call = _find(owner, name, "command")
     if call is None or not call.takes(len(arguments)):
         raise ConfigError(
-            f"{type(owner).__name__} has no command {name[:80]!r} with {len(arguments)} arguments: update the servers "
-            f"first, then what calls them"
+            f"{type(owner).__name__} has no command {name[:80]!r} that takes {len(arguments)} arguments. "
+            "Upgrade the servers before their clients"
         )
 
 
@@ -200,7 +216,9 @@ def _find(owner: Replicated, name: str, kind: str) -> Call | None:
 
 
 def _detached(result: Any) -> Any:
-    """As it arrives elsewhere: the caller looks at it while the state changes."""
+    """Return a copy of ``result`` as a remote client would receive it, so that later commands cannot change
+    it.
+    """
     if type(result) in _ATOMS:
         return result
     try:

@@ -1,16 +1,15 @@
-"""Which attributes of a ``Replicated`` are its state, wherever Python keeps them.
+"""Collect the attributes of a ``Replicated`` object and serialize them without loss.
 
-Most are in its ``__dict__``.  ``__slots__`` puts them elsewhere; and a list that is written into the class itself
-belongs to the class, but commands change it through ``self`` like any other.
+The state consists of the instance's ``__dict__``, its ``__slots__``, and any list, dict or set defined on the
+class that a command has modified through ``self``.
 
-Plain Python values as bytes, and back as exactly what they were.
+A restored server must be identical to one that applied every entry, which plain msgpack cannot guarantee:
 
-msgpack makes lists of tuples and knows no sets; a server that was restored would differ from the others.
-So these are marked, and what cannot be kept exactly (a ``defaultdict``, an object) is refused.
-
-It also writes a list that is in two places as two lists.  The next command that changes it would change both on the
-servers that applied everything, and one on those that were restored.  So there is a list of such places at the end.
-Versions that do not know it read the rest as before.
+- msgpack turns tuples into lists and has no sets, so these are written as extension types. Values that cannot
+  be restored exactly, such as a ``defaultdict`` or an arbitrary object, are rejected.
+- msgpack writes a list that is referenced twice as two lists. A later command would then change both
+  references on most servers, but only one on a restored server. The snapshot therefore ends with the paths of
+  all shared objects. Older versions do not interpret these paths and read the rest as before.
 """
 
 from __future__ import annotations
@@ -33,14 +32,18 @@ from .nesting import Container, container_of, pack_nested, unpack_nested
 _CHANGEABLE = (list, dict, set)
 
 _GONE = "(gone)"
-"""No attribute has that name: those that were deleted.  A state that merely does not name one is older than it."""
+"""A reserved key that lists the deleted attributes. An attribute that is merely absent is newer than the
+snapshot.
+"""
 
 PLAIN = frozenset({NoneType, bool, int, float, str, bytes, list, dict, tuple, set, frozenset})
 
 _TUPLE, _SET, _FROZENSET, _INTEGER = 1, 2, 3, 4
 
 _ESCAPED, _ESCAPE_PREFIX = 127, b"pyraft-ext"
-"""Wraps an ``ExtType`` in the state whose code is one of ours. Older versions admitted those as arguments."""
+"""Wraps an ``ExtType`` in the state that uses one of the codes above. Older versions accepted these as
+arguments.
+"""
 
 _NESTING = frozenset({list, dict, set, tuple})
 _COLLECTIONS = _NESTING | {frozenset}
@@ -49,23 +52,23 @@ _MAX_NESTED_DECODERS = 8
 """Each nested tuple or set starts another decoder, which takes 40 KiB of the C stack. Too many crash the process."""
 
 _PLACES = "(places)"
-"""No attribute has that name: a checksum of all others, and the paths to each thing that is in several places.
+"""A reserved key that holds a checksum of the rest of the state and the paths to each shared object.
 
-An older version keeps it beside a state that goes on, and then the checksum is wrong.
+An older version carries this key along while the state changes. The checksum detects such stale paths.
 """
 
 Path = list[Any]
-"""Keys and numbers, from the outermost dict on. A NaN key cannot be looked up, so it is given as ``[position]``."""
+"""The keys and indexes that lead to a value. A NaN key cannot be looked up, so it is given as ``[position]``."""
 
 
 class Attributes:
-    """The state of one object, and what it was when a server began to use it."""
+    """Serializes and restores the state of one object, and remembers its initial state."""
 
     def __init__(self, owner: object) -> None:
-        """Look at ``owner``, whose ``__init__`` is over.
+        """Record the initial state of ``owner``, whose ``__init__`` must have returned.
 
         Raises:
-            ConfigError: an attribute has something that no snapshot keeps.
+            ConfigError: An attribute holds a value that cannot be stored in a snapshot.
         """
         self._class = type(owner)
         self._of_class = {name: packed for name, _, packed in _of_class(self._class)}
@@ -74,19 +77,21 @@ class Attributes:
         self._first = pack_state(first)
 
     def pack(self, owner: object) -> bytes:
-        """The state, for ``replace``.
+        """Serialize the current state of ``owner``.
 
         Raises:
-            ConfigError: an attribute has something that no snapshot keeps.
+            ConfigError: An attribute holds a value that cannot be stored in a snapshot.
         """
         found = {**self._changed_of_class(), **dict(_own(owner))}
-        # In the order of __init__, although one may have been deleted and set again.
+        # Keep the order of __init__, even if an attribute was deleted and set again.
         state = {**{name: found[name] for name in self._names if name in found}, **found}
         gone = [name for name in self._names if name not in found]
         return pack_state({**state, _GONE: gone} if gone else state)
 
     def replace(self, owner: object, state: dict[str, Any]) -> None:
-        """Give ``owner`` a state that was read; what that does not name is as it was at first."""
+        """Replace the attributes of ``owner`` with ``state``. Attributes that it omits get their initial
+        values.
+        """
         for name, _ in list(_own(owner)):
             object.__delattr__(owner, name)
         at_first: dict[str, Any] = {}
@@ -99,7 +104,10 @@ class Attributes:
             object.__setattr__(owner, name, value)
 
     def _changed_of_class(self) -> dict[str, Any]:
-        """What is as the program has it is no state: a new version may have other prices there."""
+        """Return the class attributes that commands have modified.
+
+        Unmodified ones are constants rather than state, and a new version of the application may change them.
+        """
         before = self._of_class
         return {
             name: value
@@ -109,7 +117,9 @@ class Attributes:
 
 
 def is_method(owner: object, name: str) -> bool:
-    """A simulator puts its own functions in front of ``apply`` and ``restore``; they are no state."""
+    """Return whether ``name`` is a method. The simulator sets wrappers for methods on the instance; they are
+    not state.
+    """
     return callable(getattr(type(owner), name, None))
 
 
@@ -124,7 +134,10 @@ def _own(owner: object) -> Iterator[tuple[str, Any]]:
 
 
 def _of_class(kind: type) -> Iterator[tuple[str, Any, bytes]]:
-    """The class's own lists, dicts and sets.  One with anything else in it is a cache, or a table of functions."""
+    """Yield the name, value and encoding of each list, dict and set defined on the class.
+
+    Those that cannot be serialized are assumed to be caches or function tables, and are skipped.
+    """
     found: dict[str, Any] = {}
     for one in reversed(kind.__mro__):
         found |= vars(one)
@@ -137,10 +150,10 @@ def _of_class(kind: type) -> Iterator[tuple[str, Any, bytes]]:
 
 
 def pack_state(values: dict[str, Any]) -> bytes:
-    """The same bytes for the same values, whatever the order in which a set was built.
+    """Serialize attributes deterministically, regardless of the order in which sets were built.
 
     Raises:
-        ConfigError: one of them has something that is no plain value; the text names it.
+        ConfigError: An attribute holds an unsupported value. The message names the attribute.
     """
     try:
         packed = _pack(values)
@@ -156,10 +169,10 @@ def pack_state(values: dict[str, Any]) -> bytes:
 
 
 def unpack_state(data: bytes) -> Any:
-    """What ``pack_state`` was given.
+    """Decode the output of ``pack_state``.
 
     Raises:
-        ValueError: ``data`` is something else.
+        ValueError: ``data`` is malformed.
     """
     values = _unpack(data)
     if type(values) is dict and _PLACES in values:
@@ -200,7 +213,7 @@ def _encode(packer: msgpack.Packer, value: Any) -> bytes | Container:
         return Container(header, value, lambda pieces: _pack_extension(_TUPLE, pieces))
     if kind is set or kind is frozenset:
         code = _SET if kind is set else _FROZENSET
-        # A member is a scalar, a tuple or a frozenset, so each piece is one whole member.
+        # A member is a scalar, a tuple or a frozenset, so each piece is one complete member.
         return Container(b"", value, lambda pieces: _pack_extension(code, sorted(pieces)))
     if kind is msgpack.ExtType and value.code in (_TUPLE, _SET, _FROZENSET, _INTEGER, _ESCAPED):
         return _pack_extension(_ESCAPED, [_ESCAPE_PREFIX, bytes([value.code]), value.data])
@@ -222,7 +235,7 @@ def _mark(value: Any) -> msgpack.ExtType:
     if kind is tuple:
         return msgpack.ExtType(_TUPLE, _pack_shallow(list(value)))
     if kind is set or kind is frozenset:
-        # In the order of their bytes: that of the set differs from process to process.
+        # Sort by encoding, because the iteration order of a set differs between processes.
         items = b"".join(sorted(map(_pack_shallow, value)))
         return msgpack.ExtType(_SET if kind is set else _FROZENSET, items)
     if kind is int:
@@ -266,11 +279,13 @@ def _from_mark(depth: int, code: int, data: bytes) -> Any:
     return set(items) if code == _SET else frozenset(items)
 
 
-# ── what is in several places ──
+# Shared references
 
 
 def _repeated(values: dict[str, Any]) -> set[int]:
-    """The ``id()`` of every list, dict and set that is in more than one place.  Tuples cannot tell."""
+    """Return the ``id()`` of every list, dict and set that is referenced more than once. Sharing a tuple has
+    no effect.
+    """
     found: set[int] = set()
     repeated: set[int] = set()
     waiting: list[Any] = [values]
@@ -285,13 +300,13 @@ def _repeated(values: dict[str, Any]) -> set[int]:
                     repeated.add(id(one))
                     continue
                 found.add(id(one))
-            if kind is not set:  # what is in a set cannot change
+            if kind is not set:  # The members of a set are immutable.
                 waiting.append(one)
     return repeated
 
 
 def _places(values: dict[str, Any], repeated: set[int]) -> list[list[Path]]:
-    """For each of them the paths that lead there.  All others lead through the first one of what they pass."""
+    """Return the paths to each shared object. Only the first path to an object is followed into its contents."""
     found: dict[int, list[Path]] = {}
     waiting: list[tuple[Any, Path]] = [(values, [])]
     while waiting:
@@ -321,7 +336,7 @@ def _child(outer: Any, step: Any) -> Any:
 
 
 def _join(values: dict[str, Any], places: list[list[Path]]) -> None:
-    """Put what the first path leads to where the others lead."""
+    """Restore sharing: point the other paths of each group at the object that the first path leads to."""
     for first, *others in places:
         thing = reduce(_child, first, values)
         for path in others:

@@ -1,7 +1,8 @@
-"""Loans: something that at most one session has at a time.  Locks, elections and queues are made of them.
+"""Replicated semaphores, on which locks, elections and queues are built.
 
-A shelf has items, and a line of those who ask.  A lock's shelf has one item for each that may
-have it, and they come back; a queue's items are gone when they are done.
+A semaphore has a set of items and a FIFO wait queue, and grants each item to at most one session at a time.
+The items of a lock are its permits, which become available again when they are released. The items of a queue
+are removed when they are acknowledged. The API calls the name of a semaphore ``shelf``.
 """
 
 from __future__ import annotations
@@ -16,52 +17,56 @@ from .changes import OVERHEAD
 from .session_table import Session, SessionTable
 
 MOST_TICKETS = 100_000
-"""Loans and places in lines, of all shelves together."""
+"""The maximum number of grants and waiting requests across all semaphores."""
 
 
 class Item(NamedTuple):
-    """What is lent.  The smallest place goes first, and none is there twice."""
+    """A permit or a queue item. Its position is unique within the semaphore, and the lowest is granted first."""
 
     place: int
     content: bytes
     attempt: int
-    """How often it was lent, this time or the next one included."""
+    """How many times the item has been granted, including the current or next grant."""
 
 
 class Asker(NamedTuple):
-    """Who has a ticket."""
+    """The owner of a ticket, either waiting or holding a grant."""
 
     session: int
     note: bytes
 
 
 class Grant(NamedTuple):
-    """An item that a session has."""
+    """A lock permit or a queue item that a session holds."""
 
     shelf: str
     ticket: int
-    """The index of the command that asked for it."""
+    """The log index of the command that requested the grant."""
     token: int
-    """The index of the command that lent it: greater than that of all who had it before."""
+    """The fencing token: the log index of the command that made the grant. It is higher than that of any
+    earlier holder.
+    """
     item: bytes
     attempt: int
 
 
 class Holder(NamedTuple):
-    """Who has a lock, in his own words."""
+    """A holder of a lock: the note that it supplied, and its fencing token."""
 
     note: bytes
     token: int
 
 
 class SemaphoreInfo(NamedTuple):
-    """A lock or queue for people who look at it.  Lists of persons may be cut off; numbers are whole."""
+    """A summary of a lock or queue, for display. ``holders`` and ``line`` may be truncated, but the counts
+    are exact.
+    """
 
     shelf: str
     slots: int
-    """How many may have the lock at a time; 0: it is a queue."""
+    """The maximum number of concurrent holders of the lock, or 0 for a queue."""
     free: int
-    """Items of a queue that nobody has, or how many more may have the lock."""
+    """The number of available permits or queue items."""
     lent: int
     waiting: int
     holders: list[Asker]
@@ -75,7 +80,7 @@ class _Lent(NamedTuple):
 
 
 class Captured(NamedTuple):
-    """A shelf at some moment."""
+    """A point-in-time copy of a semaphore."""
 
     name: str
     slots: int
@@ -111,17 +116,19 @@ class Captured(NamedTuple):
 
 
 class Shelf:
-    """Items, those who ask, and those who have."""
+    """A lock or queue, with its available items, waiters and grants."""
 
     def __init__(self, slots: int) -> None:
         self.slots = slots
-        self.unused = 0  # the places of a lock from here on were never lent, and are not in the heap
-        self.free: list[Item] = []  # a heap
+        self.unused = 0  # Permits from this position on have never been granted, and are not in the heap.
+        self.free: list[Item] = []  # A heap.
         self.line: OrderedDict[int, Asker] = OrderedDict()
         self.lent: dict[int, _Lent] = {}
 
     def lend(self, index: int) -> None:
-        """The first free item goes to the first in line, as often as there are both."""
+        """Grant available items to waiters in order, with ``index`` as the fencing token, until either runs
+        out.
+        """
         while self.line and (self.free or self.unused < self.slots):
             if self.free:
                 item = heappop(self.free)
@@ -132,9 +139,10 @@ class Shelf:
             self.lent[ticket] = _Lent(asker, item, index)
 
     def end(self, ticket: int, is_done: bool) -> int:
-        """A good ticket is over: out of the line, or the item goes back to its place unless it is done.
+        """End a valid ticket, and return the number of bytes freed.
 
-        Returns how many bytes of items are gone.
+        A waiter leaves the wait queue. A granted item returns to its original position, unless it is a queue
+        item that was acknowledged.
         """
         lent = self.lent.pop(ticket, None)
         if lent is None:
@@ -146,23 +154,23 @@ class Shelf:
         return 0
 
     def look(self, name: str, most: int) -> SemaphoreInfo:
-        """What people want to know, with the first ``most`` holders and the first ``most`` in line."""
+        """Return a summary that lists a limited number of holders and waiters."""
         free = self.slots - len(self.lent) if self.slots else len(self.free)
         holders = [one.asker for one in islice(self.lent.values(), most)]
         line = list(islice(self.line.values(), most))
         return SemaphoreInfo(name, self.slots, free, len(self.lent), len(self.line), holders, line)
 
     def is_idle(self) -> bool:
-        """Nobody has or wants anything, and there is nothing that could be lost."""
+        """Return whether the semaphore has no holders, waiters or queue items, and can therefore be deleted."""
         return not self.line and not self.lent and (self.slots > 0 or not self.free)
 
 
 class Shelves:
-    """All shelves by name.  Not for several threads at once.
+    """All semaphores, by name. Not thread-safe.
 
     Attributes:
-        bytes: what the items of queues take, about.
-        tickets: how many are good, of those who have something and those who wait.
+        bytes: The approximate size of all queue items.
+        tickets: The number of grants plus the number of waiting requests.
     """
 
     def __init__(self) -> None:
@@ -172,12 +180,12 @@ class Shelves:
         self._of_session: dict[int, set[tuple[str, int]]] = {}
 
     def slots(self, name: str) -> int | None:
-        """How many may have that lock, 0 for a queue; None if there is neither."""
+        """Return the number of slots of a lock, 0 for a queue, or None if the name is not in use."""
         shelf = self._shelves.get(name)
         return shelf.slots if shelf else None
 
     def stock(self, name: str, content: bytes, index: int) -> None:
-        """Put an item into a queue."""
+        """Append an item to a queue, and grant it if a request is waiting."""
         shelf = self._shelves.setdefault(name, Shelf(0))
         item = Item(index, content, 1)
         heappush(shelf.free, item)
@@ -185,7 +193,9 @@ class Shelves:
         shelf.lend(index)
 
     def take(self, name: str, slots: int, asker: Asker, index: int) -> None:
-        """Stand in line; the index is the ticket."""
+        """Add a request to the wait queue, and grant it if an item is available. ``index`` becomes its
+        ticket.
+        """
         shelf = self._shelves.get(name)
         if shelf is None:
             shelf = self._shelves[name] = Shelf(slots)
@@ -195,7 +205,7 @@ class Shelves:
         shelf.lend(index)
 
     def end(self, name: str, ticket: int, session: int, index: int, is_done: bool) -> bool:
-        """Give back, or be done; False if the session has no such ticket any more."""
+        """Release or acknowledge a ticket. Return False if the session no longer has it."""
         if (name, ticket) not in self._of_session.get(session, ()):
             return False
         self._end_ticket(name, ticket, session, is_done)
@@ -203,7 +213,10 @@ class Shelves:
         return True
 
     def end_session(self, session: int, index: int) -> bool:
-        """All its tickets are over.  Only then does anybody else get what it had."""
+        """End all tickets of a session, and return whether it had any.
+
+        Items are granted again only after all tickets have ended, so that none goes back to the same session.
+        """
         tickets = sorted(self._of_session.get(session, ()))
         for name, ticket in tickets:
             self._end_ticket(name, ticket, session, False)
@@ -212,29 +225,29 @@ class Shelves:
         return bool(tickets)
 
     def loan(self, name: str, ticket: int) -> Grant | None:
-        """What was lent for a ticket; None while it is in line."""
+        """Return the grant for a ticket, or None if the ticket is waiting or unknown."""
         shelf = self._shelves.get(name)
         lent = shelf.lent.get(ticket) if shelf else None
         return lent and Grant(name, ticket, lent.token, lent.item.content, lent.item.attempt)
 
     def loans_of(self, session: int) -> list[Grant]:
-        """What a session has, in order."""
+        """Return the grants of a session, sorted by name and ticket."""
         found = (self.loan(name, ticket) for name, ticket in sorted(self._of_session.get(session, ())))
         return [loan for loan in found if loan]
 
     def holders(self, name: str) -> list[Holder]:
-        """Who has something of that shelf, the first one first."""
+        """Return the holders of a semaphore, oldest grant first."""
         shelf = self._shelves.get(name)
         lent = sorted(shelf.lent.values(), key=lambda one: (one.token, one.item.place)) if shelf else ()
         return [Holder(one.asker.note, one.token) for one in lent]
 
     def waiting(self, name: str) -> int:
-        """How many stand in line."""
+        """Return the number of waiting requests."""
         shelf = self._shelves.get(name)
         return len(shelf.line) if shelf else 0
 
     def all(self) -> list[tuple[str, Shelf]]:
-        """Every shelf, as a list that stays as it is."""
+        """Return a new list of all semaphores with their names."""
         return list(self._shelves.items())
 
     def _end_ticket(self, name: str, ticket: int, session: int, is_done: bool) -> None:
@@ -251,10 +264,10 @@ class Shelves:
         if shelf.is_idle():
             del self._shelves[name]
 
-    # snapshots
+    # Snapshots
 
     def captured(self) -> list[Captured]:
-        """The state as it is now, in values that nobody changes."""
+        """Return a point-in-time copy of all semaphores."""
         return [
             Captured(
                 name, shelf.slots, shelf.unused, [*shelf.free], [*shelf.line.items()], [*shelf.lent.items()]
@@ -263,7 +276,7 @@ class Shelves:
         ]
 
     def restore_shelf(self, fields: Any) -> None:
-        """Take in what ``stored`` made of a shelf."""
+        """Add a semaphore from its snapshot representation."""
         name, slots, unused, free, line, lent = fields
         shelf = self._shelves[name] = Shelf(slots)
         shelf.unused = unused
@@ -280,7 +293,9 @@ class Shelves:
 
 
 def stored(shelf: Captured) -> list[Any]:
-    """As ``restore_shelf`` takes it: the same list for the same state, however it came about."""
+    """Return the snapshot representation of a semaphore. Equal states give equal lists, whatever their
+    history.
+    """
     line = [[ticket, *asker] for ticket, asker in shelf.line]
     lent = [[ticket, *one.asker, one.token, *one.item] for ticket, one in sorted(shelf.lent)]
     return [shelf.name, shelf.slots, shelf.unused, sorted(shelf.free), line, lent]
@@ -303,6 +318,13 @@ def delay_grants(
     index: int,
 ) -> list[Captured]:
     """Return the locks and queues after a restore: no waiters, and every grant held by a placeholder session.
+
+    A holder relies on its grant for up to one session TTL without contacting the cluster. The leader therefore
+    moves every grant, from the backup and from the state that the backup replaces, to a placeholder session
+    with that TTL. No client can keep a placeholder alive, so it expires and frees its grants.
+
+    The result is an ordinary snapshot. The delay therefore survives restarts and leader changes, and members
+    that run an older version enforce it too.
 
     Args:
         restored: The locks and queues in the backup.
@@ -331,7 +353,7 @@ def delay_grants(
                 placeholders[delay] = next(ids)
                 table.add(placeholders[delay], Session(delay, 0))
             result.append(shelf.held_by(placeholders[delay]))
-        elif shelf.free:  # a queue with items has no waiters
+        elif shelf.free:  # A queue with items has no waiters.
             result.append(shelf)
     return result
 

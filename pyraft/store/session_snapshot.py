@@ -1,8 +1,8 @@
-"""Sessions in front of the snapshot of the state machine that they are around.
+"""The snapshot format of ``Sessions``: the session table, followed by the inner state machine's snapshot.
 
-``pyraft-sessions-1`` and a line end, then pieces of msgpack, each behind its length: the limits and the
-number of sessions, each session by id.  The inner state machine's own bytes follow.  Without sessions
-there are only those, as if nothing were around it; unless they begin as sessions do.
+The table starts with the line ``pyraft-sessions-1``. Length-prefixed msgpack values follow: the session limit
+and the number of sessions, and then each session in order of ID. An empty table with the default limit is
+omitted, unless the inner snapshot itself starts with that line.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _LENGTH_BYTES = 8
 
 
 def as_stored(table: SessionTable, captured: FSMSnapshot | bytes) -> FSMSnapshot | bytes:
-    """What ``FSM.snapshot`` is to return, given what the inner one returned."""
+    """Combine ``table`` with the inner state machine's snapshot into a result for ``FSM.snapshot``."""
     if table.is_as_new() and isinstance(captured, bytes) and not captured.startswith(MAGIC):
         return captured
     sessions = [(id, *session.stored()) for id, session in table.open.items()]
@@ -30,7 +30,7 @@ def as_stored(table: SessionTable, captured: FSMSnapshot | bytes) -> FSMSnapshot
 
 
 class SessionsSnapshot(FSMSnapshot):
-    """The sessions at some moment, and the inner state."""
+    """A point-in-time copy of the sessions, together with the inner state machine's snapshot."""
 
     def __init__(
         self, header: list[int], sessions: list[Any], may_be_left_out: bool, inner: FSMSnapshot | bytes
@@ -41,7 +41,7 @@ class SessionsSnapshot(FSMSnapshot):
         self._inner = inner
 
     def persist(self, sink: SnapshotSink) -> None:
-        """Write the sessions, and let the inner state machine write the rest."""
+        """Write the sessions, followed by the inner snapshot."""
         if not self._may_be_left_out:
             for piece in self._pieces():
                 sink.write(piece)
@@ -64,18 +64,18 @@ class SessionsSnapshot(FSMSnapshot):
             yield len(packed).to_bytes(_LENGTH_BYTES) + packed
 
     def release(self) -> None:
-        """Free the inner state, too."""
+        """Release the inner snapshot."""
         if isinstance(self._inner, FSMSnapshot):
             self._inner.release()
 
 
 class _Guarded(SnapshotSink):
-    """Looks at the first bytes: some that look like sessions get an empty table in front of them."""
+    """A sink that prepends an empty session table if the data could be mistaken for one."""
 
     def __init__(self, sink: SnapshotSink, empty_table: bytes) -> None:
         self._sink = sink
         self._empty_table = empty_table
-        self._first: bytes | None = b""  # None: they have been written
+        self._first: bytes | None = b""  # Buffered first bytes, or None once they are written.
 
     @property
     def id(self) -> str:
@@ -90,7 +90,7 @@ class _Guarded(SnapshotSink):
         return len(data)
 
     def settle(self) -> None:
-        """Nothing follows that matters for the decision."""
+        """Write the buffered bytes, preceded by the empty table if necessary."""
         first, self._first = self._first, None
         if first:
             self._sink.write(self._empty_table + first if first.startswith(MAGIC) else first)
@@ -108,10 +108,10 @@ class _Guarded(SnapshotSink):
 
 
 def read(source: BinaryIO) -> tuple[SessionTable, BinaryIO]:
-    """The sessions, and a reader of the inner state's bytes.
+    """Read the session table, and return it with a stream of the inner snapshot.
 
     Raises:
-        CorruptStoreError: they are not whole.
+        CorruptStoreError: The session table is truncated or corrupt.
     """
     first = _read_up_to(source, len(MAGIC))
     if first != MAGIC:
@@ -123,7 +123,9 @@ def read(source: BinaryIO) -> tuple[SessionTable, BinaryIO]:
             id, ttl, next, answers = _read_value(source)
             table.add(id, Session(ttl, next, answers))
     except (ConfigError, ValueError, TypeError) as error:
-        raise CorruptStoreError(f"the snapshot's sessions are not whole: {error}") from error
+        raise CorruptStoreError(
+            f"the session table in the snapshot is truncated or corrupt: {error}"
+        ) from error
     return table, source
 
 
@@ -131,12 +133,12 @@ def _read_value(source: BinaryIO) -> Any:
     length = int.from_bytes(_read_up_to(source, _LENGTH_BYTES))
     data = _read_up_to(source, length)
     if len(data) != length:
-        raise ValueError(f"{length} bytes were announced and {len(data)} are there")
+        raise ValueError(f"expected {length} bytes, got {len(data)}")
     return unpack(data)
 
 
 def _read_up_to(source: BinaryIO, length: int) -> bytes:
-    """That many bytes, or all there are: a reader may return less than it is asked for."""
+    """Read ``length`` bytes, retrying short reads. Fewer are returned only at the end of the stream."""
     parts = []
     while length > 0 and (part := source.read(min(length, 1 << 20))):
         parts.append(part)
@@ -145,7 +147,7 @@ def _read_up_to(source: BinaryIO, length: int) -> bytes:
 
 
 class _Again(RawIOBase):
-    """What was read already, and then the rest."""
+    """A stream that replays bytes that were already read, and then continues with their source."""
 
     def __init__(self, first: bytes, source: BinaryIO) -> None:
         super().__init__()

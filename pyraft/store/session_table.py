@@ -1,10 +1,11 @@
-"""Which commands of which session were applied, and what they were answered.
+"""The deduplication table: the commands that each session has applied, and their results.
 
-The rules: an id is the log index that opened the session; of each session the next command is applied,
-an earlier one is answered as before, a later one is refused; the client says which answers it needs no more.
+A session ID is the index of the entry that opened the session. A command with the session's next sequence
+number is applied, an earlier one gets its stored result, and a later one is rejected. The client acknowledges
+the results that it has received, which lets the session discard them.
 
-Everything here is decided by the log alone.  How commands are divided into batches differs from server
-to server, so no decision may depend on it: see ``Session.admit``.
+Every decision must depend on the log alone. Servers split the log into batches differently, so no decision
+may depend on batch boundaries; see ``Session.admit``.
 """
 
 from __future__ import annotations
@@ -17,20 +18,22 @@ from .codec import ANSWER_GONE, OUT_OF_ORDER, TOO_MANY_OPEN, pack_refusal, refus
 from .extensions import Do
 
 MOST_SESSIONS = 10_000
-"""How many may be open at first.  All servers must agree on it, so only the log may change it."""
+"""The default limit on open sessions. All servers must agree on the limit, so only a log entry can change it."""
 
 MOST_ANSWERS = 1024
 MOST_ANSWER_BYTES = 1 << 20
-"""Of one answer, and of those of a session but the latest ``_NEW``."""
+"""The size limit for a single result, and for the total of a session's results apart from the newest ones."""
 
 _NEW = 64
 
 CLIENT, SILENCE, TTL = WHY_ENDED = ("client", "silence", "ttl")
-"""The client said so, or was silent for too long; or the time of a command that had a session of its own was over."""
+"""Why a session ended: its client closed it, its keepalives stopped, or it belonged to a command whose TTL
+elapsed.
+"""
 
 
 class Kept:
-    """An answer, or the place for it while its command is being applied."""
+    """A slot for the result of a command, which is empty while the command is being applied."""
 
     __slots__ = ("answer",)
 
@@ -42,11 +45,11 @@ _NOTHING: deque[Kept] = deque(maxlen=0)
 
 
 class Session:
-    """A client's commands.
+    """The sequence number and stored results of one session.
 
     Attributes:
-        ttl: seconds after which a silent client is given up.
-        next: the number of its next command; 0 = it belongs to a command and has no client.
+        ttl: The number of seconds without a keepalive after which the session expires.
+        next: The next expected sequence number, or 0 if the session has no client and accepts no commands.
     """
 
     __slots__ = ("_new", "_old", "_old_bytes", "next", "ttl")
@@ -54,7 +57,7 @@ class Session:
     def __init__(self, ttl: float, next: int = 1, answers: list[bytes] | tuple[bytes, ...] = ()) -> None:
         self.ttl = ttl
         self.next = next
-        if not next:  # there may be very many of these
+        if not next:  # There can be very many such sessions, so they share one empty deque.
             self._old = self._new = _NOTHING
             self._old_bytes = 0
             return
@@ -64,7 +67,7 @@ class Session:
         self._old_bytes = sum(len(answer) for answer in answers[:-_NEW])
 
     def forget(self, answered_below: int) -> None:
-        """Drop the answers that the client has."""
+        """Discard the results that the client has acknowledged."""
         first = self.next - len(self._old) - len(self._new)
         for _ in range(min(answered_below, self.next) - first):
             if self._old:
@@ -73,10 +76,11 @@ class Session:
                 self._new.popleft()
 
     def admit(self) -> Kept | None:
-        """A place for the answer of the next command; None if there are too many.
+        """Reserve a slot for the result of the next command. Return None if too many results are
+        unacknowledged.
 
-        The size of the latest answers does not count: they may not be there yet, as their commands are
-        given to the state machine together.
+        The newest results do not count toward the size limit. Their commands may be in the current batch, so
+        whether they exist yet differs between servers.
         """
         if len(self._old) + len(self._new) >= MOST_ANSWERS or self._old_bytes >= MOST_ANSWER_BYTES:
             return None
@@ -90,11 +94,11 @@ class Session:
         return kept
 
     def needs_answers(self) -> bool:
-        """Whether ``admit`` will look at the size of an answer that is not there yet."""
+        """Return whether ``admit`` would need the size of a result that is still pending."""
         return len(self._new) == _NEW and self._new[0].answer is None
 
     def answer_of(self, number: int) -> Kept | None:
-        """What command ``number`` was answered; None if that is forgotten."""
+        """Return the result slot of command ``number``, or None if it was discarded."""
         back = self.next - number
         if back <= len(self._new):
             return self._new[-back]
@@ -102,19 +106,20 @@ class Session:
         return self._old[-back] if back <= len(self._old) else None
 
     def stored(self) -> list[Any]:
-        """``[ttl, next, answers]``."""
+        """Return the snapshot representation, ``[ttl, next, results]``."""
         return [self.ttl, self.next, [kept.answer for kept in (*self._old, *self._new)]]
 
 
 class SessionTable:
-    """The open sessions by id.
+    """The open sessions, by ID.
 
     Attributes:
-        most: how many clients may have one, and a tenth of how many commands.
-        open: change it by ``add`` and ``remove``.
-        changes: how often that was done.
-        repeated: how many commands came again and were not applied, for metrics.
-        ended: how many sessions ended for each of ``WHY_ENDED``, for metrics.
+        max_sessions: The limit on client sessions. The limit on sessions without a client is ten times as
+            high.
+        open: The sessions. Modify it only through ``add`` and ``remove``.
+        changes: The number of additions and removals.
+        repeated: The number of deduplicated retries, for metrics.
+        ended: The number of ended sessions for each cause in ``END_REASONS``, for metrics.
     """
 
     def __init__(self, most: int = MOST_SESSIONS) -> None:
@@ -126,22 +131,22 @@ class SessionTable:
         self._clients = 0
 
     def succeed(self, before: SessionTable) -> None:
-        """Stand in the place of ``before``, and count on from there."""
+        """Continue the counters of ``before``, the table that this one replaces."""
         self.changes += before.changes + 1
         self.repeated = before.repeated
         self.ended = before.ended
 
     def add(self, id: int, session: Session) -> None:
-        """Take in a session."""
+        """Add a session."""
         self.open[id] = session
         self.changes += 1
         self._clients += session.next > 0
 
     def remove(self, id: int, why: str = "") -> bool:
-        """End a session; False if there is none.
+        """Remove a session, and return whether it existed.
 
         Args:
-            why: one of ``WHY_ENDED``; empty = nobody knew of it.
+            reason: One of ``END_REASONS``, or empty to leave the session out of the metrics.
         """
         session = self.open.pop(id, None)
         if session is None:
@@ -153,26 +158,30 @@ class SessionTable:
         return True
 
     def is_full(self, for_client: bool) -> bool:
-        """Whether another one would be too many."""
+        """Return whether the limit on client sessions, or on sessions without a client, has been reached."""
         if for_client:
             return self._clients >= self.most
         return len(self.open) - self._clients >= 10 * self.most
 
     def admit(self, do: Do) -> Kept | bytes | None:
-        """A place for the answer if the command is to be applied; else its answer.
+        """Decide whether to apply a command.
 
-        None: it depends on answers that are not there yet.  Fill them in, and ask again.
+        Returns:
+            A result slot if the command must be applied, or its encoded result if it must not. None if the
+            decision depends on pending results; the caller must then apply the pending commands and call
+            again.
         """
         session = self.open.get(do.session)
         if session is None or do.answered_below > session.next:
-            # The client has answers of commands that were never applied: a backup was restored.
+            # A client that acknowledges commands that were never applied is from before the restore of a
+            # backup.
             return pack_refusal(SessionEndedError(do.session))
         if do.number > session.next:
             return pack_refusal(refusal(OUT_OF_ORDER, session.next))
         if do.number < session.next:
             kept = session.answer_of(do.number)
             answer = kept.answer if kept else pack_refusal(refusal(ANSWER_GONE))
-            self.repeated += answer is not None  # else it is asked again
+            self.repeated += answer is not None  # If the result is pending, the caller calls again.
             return answer
         if session.needs_answers():
             return None
@@ -180,5 +189,5 @@ class SessionTable:
         return session.admit() or pack_refusal(refusal(TOO_MANY_OPEN))
 
     def is_as_new(self) -> bool:
-        """Whether there is nothing to store."""
+        """Return whether the table is in its initial state, so that a snapshot can omit it."""
         return not self.open and self.most == MOST_SESSIONS

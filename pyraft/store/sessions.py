@@ -1,4 +1,4 @@
-"""Sessions around any state machine: commands that are sent again count once."""
+"""``Sessions``, a wrapper that gives any state machine client sessions and exactly-once commands."""
 
 from __future__ import annotations
 
@@ -18,15 +18,17 @@ from .session_table import CLIENT, MOST_ANSWER_BYTES, SILENCE, Kept, Session, Se
 from .store import Store
 
 FORMAT = 1
-"""Of entries.  Once the log says a higher one, servers that do not know it stop instead of differing."""
+"""The entry format that this version supports. If the log sets a higher one, the server stops rather than
+diverge.
+"""
 
 
 class NewerFormatError(Exception):
-    """The log has entries that this version would apply otherwise than newer ones."""
+    """The log uses a newer entry format, which this version would apply incorrectly."""
 
 
 class _Admitted(NamedTuple):
-    """A command for the state machine, and where its answer belongs."""
+    """A command that is ready for the inner state machine, and the destination of its result."""
 
     place: int
     log: Log
@@ -35,33 +37,33 @@ class _Admitted(NamedTuple):
 
 
 class Sessions(ConfigurationStore, BackupRewriter):
-    """A state machine whose clients have sessions.
+    """A state machine wrapper that adds client sessions and deduplicates retried commands.
 
-    Entries whose ``extensions`` are made by ``pyraft.store.extensions`` are answered in bytes, for
-    ``read_answer``; all others are the inner state machine's alone.  It may have two methods more:
+    An entry whose ``extensions`` were built with ``pyraft.store.extensions`` returns its result as bytes,
+    which ``read_answer`` decodes. Other entries are passed to the inner state machine unchanged.
 
-    - ``session_ended(session, log)``: drop what belongs to the session, whose end ``log`` says;
-    - ``set_limit(name, value)``: take over a limit, and return whether it knows the name.
+    The inner state machine can call ``session_of(log)`` in ``apply``, and may define two optional methods:
 
-    Its ``apply`` may ask ``session_of(log)``.
+    - ``session_ended(session, log)`` discards whatever belongs to the session that the entry ``log`` ends.
+    - ``set_limit(name, value)`` applies a limit, and returns whether the name is known.
 
     Attributes:
-        fsm: the state machine inside.
+        fsm: The inner state machine.
     """
 
     fsm: FSM
 
     def __new__(cls, fsm: FSM) -> Sessions:
-        """One that hands on whole batches, if ``fsm`` takes them."""
+        """Create a wrapper that is a ``BatchingFSM`` if ``fsm`` is one."""
         if cls is Sessions and isinstance(fsm, BatchingFSM):
             cls = _BatchingSessions
         return super().__new__(cls)
 
     def __init__(self, fsm: FSM) -> None:
-        """Put sessions around ``fsm``.
+        """Wrap ``fsm``.
 
         Raises:
-            ConfigError: it is no state machine, or has sessions already.
+            ConfigError: ``fsm`` is not a state machine, or is already a ``Sessions`` wrapper.
         """
         _check_inner(fsm)
         self.fsm = fsm
@@ -71,45 +73,49 @@ class Sessions(ConfigurationStore, BackupRewriter):
 
     @property
     def open(self) -> Mapping[int, float]:
-        """The ttl of each open session by its id, as it is now.  On any thread."""
+        """A copy of the TTL of each open session, by session ID. Thread-safe."""
         sessions = self._table.open
-        # Ids, no tuples: making one may let the thread in that opens sessions.
+        # Copy the IDs, not the items: allocating a tuple can trigger a switch to the thread that opens
+        # sessions.
         return {id: found.ttl for id in list(sessions) if (found := sessions.get(id)) is not None}
 
     @property
     def changes(self) -> int:
-        """Another number whenever ``open`` may be different.  On any thread."""
+        """A counter that changes whenever ``open`` may have changed. Thread-safe."""
         return self._table.changes
 
     @property
     def epoch(self) -> int:
-        """Another number as soon as a restore begins, before anything of it can be seen.  On any thread."""
+        """A counter that changes when a restore starts, before any of its effects are visible. Thread-safe."""
         return self._epoch
 
     @property
     def repeated(self) -> int:
-        """How many commands came again and were not applied, since this server started.  On any thread."""
+        """The number of retried commands that were deduplicated since this server started. Thread-safe."""
         return self._table.repeated
 
     @property
     def ended(self) -> Mapping[str, int]:
-        """How many sessions ended since this server started, by "client", "silence" and "ttl".  On any thread."""
+        """The number of sessions ended since this server started, by cause: "client", "silence" or "ttl".
+        Thread-safe.
+        """
         return dict(self._table.ended)
 
     def is_open(self, session: int, answered_below: int = 0, ttl: float = 0.0) -> bool:
-        """Whether there is that session, as it is now.  On any thread.
+        """Return whether ``session`` is currently open. Thread-safe.
 
         Args:
-            answered_below: and it has applied all commands before that one.  After a backup was restored it may not.
-            ttl: and it was opened with exactly that; 0 = with any.  Clients know their own by it.
+            answered_below: Also require that the session has applied all commands below this sequence number,
+                which may not hold after a backup was restored.
+            ttl: If nonzero, also require exactly this TTL. Clients use it to recognize their own session.
         """
         found = self._table.open.get(session)
         return found is not None and found.next >= answered_below and ttl in (0, found.ttl)
 
-    # ── the state machine ──
+    # FSM interface
 
     def apply(self, log: Log) -> Any:
-        """Apply an entry, unless it was applied before."""
+        """Apply an entry. If it is a retry of an applied command, return the stored result instead."""
         if not self._takes_batches and not log.extensions.startswith(MARK):
             return self.fsm.apply(log)
         (answer,) = self._apply_all([log])
@@ -118,14 +124,14 @@ class Sessions(ConfigurationStore, BackupRewriter):
         return answer
 
     def snapshot(self) -> FSMSnapshot | bytes:
-        """The inner state machine's; behind the sessions if there are any."""
+        """Return the inner state machine's snapshot, preceded by the sessions if there are any."""
         captured = self.fsm.snapshot()
         if not isinstance(captured, bytes | FSMSnapshot):
-            return captured  # the server says what is wrong with it
+            return captured  # The server reports the invalid type.
         return as_stored(self._table, captured)
 
     def restore(self, source: BinaryIO) -> None:
-        """Replace the sessions and the inner state; one that was stored without sessions has none."""
+        """Replace the sessions and the inner state. A snapshot taken without sessions leaves none open."""
         self._epoch += 1
         table, rest = read(source)
         self.fsm.restore(rest)
@@ -133,11 +139,12 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self._table = table
 
     def restore_backup(self, source: BinaryIO, index: int) -> bool:
-        """Restore a backup and close its client sessions; return whether the state differs from the backup.
+        """Restore a backup and close its client sessions. Return whether the state now differs from the
+        backup.
 
         The clients of those sessions have moved on since the backup was taken, so their next requests would
-        refer to grants and responses that the restored state never had.  In a ``Store``, locks and queue items
-        that an earlier holder may still rely on remain held until that holder's ttl has passed.
+        refer to grants and results that the restored state never had. In a ``Store``, locks and queue items
+        that an earlier holder may still rely on remain held until that holder's TTL has passed.
         """
         store = self.fsm if isinstance(self.fsm, Store) else None
         replaced_ttls = self.open
@@ -146,9 +153,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
         table = self._table
         clients = {id: session.ttl for id, session in table.open.items() if session.next}
         for id, ttl in clients.items():
-            # The session is not removed, because its client may rely on it for one more ttl.  It accepts no
-            # commands and expires through the log.  Clients identify their session by its exact ttl, so the
-            # changed ttl makes leaders of every version reject their keepalives.
+            # The session is not removed, because its client may rely on it for one more TTL. It accepts no
+            # commands and expires through the log. Clients identify their session by its exact TTL, so the
+            # changed TTL makes leaders of every version reject their keepalives.
             table.remove(id)
             table.add(id, Session(nextafter(ttl, inf), 0))
         if store is None:
@@ -159,21 +166,25 @@ class Sessions(ConfigurationStore, BackupRewriter):
         return bool(clients) or shelves != restored
 
     def is_fatal(self, error: Exception) -> bool:
-        """As the inner state machine says."""
+        """Return whether ``error`` must stop the server: the log format is too new, or the inner state
+        machine says so.
+        """
         return isinstance(error, NewerFormatError) or self.fsm.is_fatal(error)
 
     def store_configuration(self, index: int, configuration: Configuration) -> None:
-        """Hand it on to who wants it."""
+        """Forward the configuration to the inner state machine, if it is a ``ConfigurationStore``."""
         if isinstance(self.fsm, ConfigurationStore):
             self.fsm.store_configuration(index, configuration)
 
-    # ── entries ──
+    # Applying entries
 
     @applying()
     def _apply_all(self, logs: Sequence[Log]) -> list[Any]:
-        """An answer for each; an exception stops the server, or is the answer of an entry without a session."""
+        """Return one result for each entry. A result is an exception only if it is fatal or the entry has no
+        session metadata.
+        """
         answers: list[Any] = [None] * len(logs)
-        together: list[_Admitted] = []  # they go to the state machine in one batch
+        together: list[_Admitted] = []  # Passed to the inner state machine as one batch.
         for place, log in enumerate(logs):
             if not log.extensions.startswith(MARK):
                 together.append(_Admitted(place, log, False, None))
@@ -198,7 +209,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         return self._table.admit(do) if do.session else _NOT_KEPT
 
     def _apply_alone(self, log: Log, extension: Extension | None) -> Any:
-        """Open, end, set, and commands with a session of their own."""
+        """Apply an entry that cannot be batched: open, end, set a limit, or a command with its own TTL."""
         match extension:
             case Open(ttl):
                 return self._open(log.index, ttl)
@@ -222,7 +233,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self._hand_on([command], answers)
         if _is_success(answers[0]):
             return answers[0]
-        ended = self._end(log.index, 0, log)  # what was refused has nothing to keep
+        ended = self._end(log.index, 0, log)  # A failed command leaves nothing for its session to own.
         return ended if isinstance(ended, Exception) else answers[0]
 
     def _open(self, id: int, ttl: float) -> bytes:
@@ -232,7 +243,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
         return pack_answer(id)
 
     def _end(self, session: int, term: int, log: Log, why: str = "") -> Any:
-        """A leader's verdict that a client is silent counts in its own term only: a later one may have heard of it."""
+        """End a session. An expiry is valid only in its leader's term, because a later leader may have had a
+        keepalive.
+        """
         if (term and term != log.term) or not self._table.remove(session, why):
             return pack_answer(False)
         tell = getattr(self.fsm, "session_ended", None)
@@ -247,8 +260,8 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if name == "format":
             if value > FORMAT:
                 return NewerFormatError(
-                    f"the log says that its entries have format {value}, and this version of pyraft knows {FORMAT}: "
-                    f"update this server"
+                    f"the log uses entry format {value}, but this version of pyraft supports only format "
+                    f"{FORMAT}. Upgrade this server"
                 )
             return pack_answer(True)
         if name == "sessions":
@@ -257,10 +270,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
         take_over = getattr(self.fsm, "set_limit", None)
         return pack_answer(bool(take_over and take_over(name, value)))
 
-    # ── the state machine inside ──
+    # Calling the inner state machine
 
     def _hand_on(self, commands: list[_Admitted], answers: list[Any]) -> None:
-        """Let it apply ``commands``, which is empty then, and note what it answers."""
+        """Apply ``commands`` to the inner state machine, record their results, and clear the list."""
         if not commands:
             return
         results = self._results([command.log for command in commands])
@@ -293,7 +306,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
 
 
 class _BatchingSessions(Sessions, BatchingFSM):
-    """Around a state machine that takes batches."""
+    """The variant of ``Sessions`` that wraps a ``BatchingFSM``."""
 
     def apply(self, log: Log) -> Any:
         return self.apply_batch([log])[0]
@@ -305,13 +318,13 @@ class _BatchingSessions(Sessions, BatchingFSM):
 def _check_inner(fsm: Any) -> None:
     if not isinstance(fsm, FSM) or isinstance(fsm, Sessions):
         raise ConfigError(
-            f"fsm={str(fsm)[:200]!r} is not a state machine without sessions: pass an instance of your own"
+            f"fsm must be an FSM instance that is not already wrapped in Sessions, got {str(fsm)[:200]!r}"
         )
     refuse_coroutines(fsm)
 
 
 _NOT_KEPT = Kept()
-"""For commands of no session."""
+"""The placeholder slot for commands without a session."""
 
 _SUCCESS = pack_answer(None)[:2]
 
@@ -328,7 +341,9 @@ def _read(log: Log) -> Extension | None:
 
 
 def _keep(command: _Admitted, answer: bytes) -> bytes:
-    """Store the answer, if the command has a session; what it is answered now and ever."""
+    """Store the result if the command has a session, and return what this attempt and every retry will
+    receive.
+    """
     if command.kept is None:
         return answer
     if len(answer) > MOST_ANSWER_BYTES:

@@ -1,4 +1,4 @@
-"""A state machine that is ready to use: bytes under keys, and things that are lent."""
+"""``Store``, a ready-made state machine with keys, locks and queues."""
 
 from __future__ import annotations
 
@@ -25,59 +25,61 @@ from .table import Read, Table
 _log = logging.getLogger(__name__)
 
 MOST_BYTES = 1 << 30
-"""What the state may take at first.  All servers must agree on it, so only the log may change it."""
+"""The default size limit of the state. All servers must agree on the limit, so only a log entry can change
+it.
+"""
 _ROOM_IN_ANSWER = 100
-"""More bytes than an answer has beside its item."""
+"""An upper bound on the bytes that an ``acquire`` result needs in addition to its item."""
 _FEW_KEYS = 1000
-"""They fit into an answer, however long they are."""
+"""This many keys always fit in a stored result, even at the maximum key length."""
 
 
 class Store(BatchingFSM):
-    """Keys with bytes, revisions, expectations, and loans.  Its commands are made by ``pyraft.store.commands``.
+    """A key-value state machine with revisions, compare-and-set, watches, locks and queues.
 
-    The revision of a key is the log index of the command that wrote it last.  Everything is in
-    memory: it is for coordination and settings, 100,000 keys and more.
+    Build its commands with ``pyraft.store.commands``. Keys are strings and values are bytes. The revision of
+    a key is the log index of the command that last wrote it. All data is held in memory, which suits
+    coordination and configuration data of 100,000 keys or more.
 
-    Every method that reads may be called on any thread, and what it returns is of one index.
-
-    It has as many methods as there are questions and commands; what they work on is in files of its own.
+    The read methods are thread-safe, and each returns a consistent view of a single log index.
     """
 
     def __init__(self, *, recent_bytes: int = 64 << 20) -> None:
-        """Make an empty one.
+        """Create an empty store.
 
         Args:
-            recent_bytes: how much of the latest changes is kept for those who follow them with
-                ``changes``.  Servers may differ in it.
+            recent_bytes: The size of the history of recent changes that ``changes`` serves. It may differ
+                between servers.
         """
         if type(recent_bytes) is not int or recent_bytes < 0:
-            raise ConfigError(f"recent_bytes={recent_bytes!r} is not a number of bytes: use 0 or more")
+            raise ConfigError(f"recent_bytes must be a non-negative integer, got {recent_bytes!r}")
         self._recent_bytes = recent_bytes
-        self._lock = Lock()  # commands against readers
-        self._watchers: dict[object, Callable[[], Any]] = {}  # any thread: each use is one operation
+        self._lock = Lock()  # Keeps readers out while a command is applied.
+        # Needs no lock: each access is a single atomic operation.
+        self._watchers: dict[object, Callable[[], Any]] = {}
         self._most_bytes = MOST_BYTES
         self._index = 0
-        self._replaced_index = 0  # as it was before the latest restore
+        self._replaced_index = 0  # The index before the most recent restore.
         self._epoch = 0
         self._table = Table({})
         self._shelves = Shelves()
         self._recent = Recent(recent_bytes)
 
-    # ── the state machine ──
+    # FSM interface
 
     def apply_batch(self, logs: Sequence[Log]) -> list[Any]:
-        """Apply commands; an answer that is an exception says what speaks against one."""
+        """Apply commands and return their results. The result of a rejected command is an exception instance."""
         answers = []
         if logs:
             self._recent.begin(logs[0].index)
         for log in logs:
-            with self._lock:  # not for the whole batch, which readers would wait for
+            with self._lock:  # Lock per command, so that readers do not wait for the whole batch.
                 answers.append(self._answer(log))
         self._tell_watchers()
         return answers
 
     def session_ended(self, session: int, log: Log) -> None:
-        """Delete what is bound to a session, and lend to others what it had."""
+        """Delete the ephemeral keys of a session, and pass its grants on to the next waiters."""
         with self._lock:
             self._recent.begin(log.index)
             self._index = log.index
@@ -87,20 +89,20 @@ class Store(BatchingFSM):
         self._tell_watchers()
 
     def set_limit(self, name: str, value: int) -> bool:
-        """``store_bytes``: what the state may take.  False for other names."""
+        """Set ``store_bytes``, the size limit of the state. Return False if ``name`` is anything else."""
         if name != "store_bytes":
             return False
         self._most_bytes = value
         return True
 
     def snapshot(self) -> store_snapshot.StoreSnapshot:
-        """The state as it is; commands wait for a copy of the dictionary only."""
+        """Return a point-in-time snapshot. Commands are blocked only while a shallow copy is made."""
         with self._lock:
             header = store_snapshot.Header(self._index, self._most_bytes)
             return store_snapshot.StoreSnapshot(header, dict(self._table.cells), self._shelves.captured())
 
     def restore(self, source: BinaryIO) -> None:
-        """Replace everything; whoever follows changes gets the whole state next."""
+        """Replace the entire state. Watchers receive a full snapshot next."""
         header, cells, shelves = store_snapshot.read(source)
         table = Table(cells)
         with self._lock:
@@ -124,47 +126,49 @@ class Store(BatchingFSM):
         with self._lock:
             self._shelves = shelves
 
-    # ── reading ──
+    # Reads
 
     @property
     def index(self) -> int:
-        """The log index of the latest command that it was given."""
+        """The log index of the last command applied."""
         return self._index
 
     @property
     def epoch(self) -> int:
-        """Another number once a state was restored: then an index may come again, with other keys."""
+        """A counter that changes with every restore, after which an index may recur with different contents."""
         return self._epoch
 
     def get(self, key: str) -> Entry | None:
-        """A key, or None if there is no such key."""
-        with self._lock:  # else who reads two keys could see half a command
+        """Return the entry for ``key``, or None if the key does not exist."""
+        with self._lock:  # Without the lock, a caller that reads two keys could see half of a command.
             cell = self._table.cells.get(key)
         return Entry(key, cell[0], cell[1]) if cell else None
 
     def page(self, prefix: str = "", after: str = "", limit: int = 1000, most_bytes: int = 4 << 20) -> Page:
-        """The first keys that begin with ``prefix`` and come behind ``after``, in order.
+        """Return the first keys, in sorted order, that start with ``prefix`` and are greater than ``after``.
 
         Args:
-            limit: the most keys.
-            most_bytes: it ends before it is larger, but has one key at least.
+            limit: The maximum number of keys.
+            most_bytes: The maximum size of the page. The first key is included even if it is larger.
         """
         with self._lock:
             return self._table.page(prefix, after, self._index, Read(limit, most_bytes))
 
     def reaches(self, after: int) -> bool:
-        """Whether ``changes`` tells what happened since that cursor, and not the whole state."""
+        """Return whether ``changes`` can continue from the cursor ``after`` without sending a full snapshot."""
         with self._lock:
             return self._has_nothing_since(after) or self._recent.reaches(after)
 
     def changes(self, after: int | None, prefix: str = "", most_bytes: int = 1 << 20) -> Changes | None:
-        """What happened to keys under ``prefix`` since a cursor; None if nothing did to any key.
+        """Return the changes to keys under ``prefix`` since a cursor, or None if no command was applied
+        since.
+
+        If the history no longer covers the cursor, the result is a full snapshot.
 
         Args:
-            after: ``Changes.index`` of the last answer, of this server's or another one's; None = the
-                whole state.
-            most_bytes: it ends with the first command that makes it larger.  The whole state comes at
-                once, but nothing of it is copied.
+            after: The ``Changes.index`` of the previous result from any server, or None for a full snapshot.
+            most_bytes: The result ends with the first command that exceeds this size. A full snapshot is
+                never split, but shares its values with the store instead of copying them.
         """
         with self._lock:
             if after is not None and self._has_nothing_since(after):
@@ -182,48 +186,56 @@ class Store(BatchingFSM):
         return Changes(index, puts, [key for key in latest if key not in puts], False)
 
     def subscribe(self, callback: Callable[[], Any]) -> Callable[[], None]:
-        """Call ``callback`` whenever there may be news, until the function that is returned is called.
+        """Call ``callback`` whenever the state may have changed. Return a function that unsubscribes it.
 
-        It is called on the thread that applies commands, which waits for it: it should only wake
-        somebody, as ``lambda: loop.call_soon_threadsafe(event.set)`` does.
+        The callback runs on the thread that applies commands and blocks it. It should only wake another
+        thread or task, for example with ``lambda: loop.call_soon_threadsafe(event.set)``.
         """
         key = object()
         self._watchers[key] = callback
         return partial(self._unsubscribe, key)
 
     def grants(self, session: int) -> list[Grant]:
-        """What a session has, in the order of shelves and tickets."""
+        """Return the locks and queue items that a session holds, sorted by name and ticket."""
         with self._lock:
             return self._shelves.loans_of(session)
 
     def holders(self, shelf: str) -> list[Holder]:
-        """Who has the lock, or items of the queue, of that name."""
+        """Return the holders of the lock or queue named ``shelf``, oldest grant first."""
         with self._lock:
             return self._shelves.holders(shelf)
 
     def waiting(self, shelf: str) -> int:
-        """How many stand in line for it."""
+        """Return the number of requests waiting for the lock or queue named ``shelf``."""
         with self._lock:
             return self._shelves.waiting(shelf)
 
     def busiest(self, limit: int = 50, most_people: int = 10) -> list[SemaphoreInfo]:
-        """The locks and queues for which most wait, for people who look: with the first of those who have and wait."""
+        """Return summaries of the locks and queues that have the most waiters.
+
+        Args:
+            limit: The maximum number of locks and queues.
+            most_people: The maximum number of holders, and of waiters, listed for each.
+        """
         with self._lock:
             shelves = self._shelves.all()
-        # Without the lock, as there may be very many: it is only about which ones to show.
+        # Rank without the lock: there may be very many semaphores, and a race only affects which ones are
+        # shown.
         chosen = nlargest(limit, shelves, key=lambda one: (len(one[1].line), len(one[1].lent)))
         with self._lock:
             found = [shelf.look(name, most_people) for name, shelf in chosen if not shelf.is_idle()]
         return sorted(found, key=lambda one: (-one.waiting, one.shelf))
 
     def sizes(self) -> Sizes:
-        """How much there is of everything."""
+        """Return the number of keys, the size of the state and the number of tickets."""
         with self._lock:
             table, shelves = self._table, self._shelves
             return Sizes(len(table.cells), table.bytes + shelves.bytes, shelves.tickets)
 
     def granted(self) -> int:
-        """How many locks and items clients have now; the other tickets of ``sizes`` wait."""
+        """Return the number of locks and queue items currently held. The other tickets in ``sizes`` are
+        waiting.
+        """
         with self._lock:
             return sum(len(shelf.lent) for _, shelf in self._shelves.all())
 
@@ -233,10 +245,13 @@ class Store(BatchingFSM):
     """Alias of ``granted``."""
 
     def _has_nothing_since(self, cursor: int) -> bool:
-        """Whether it is of now, or of a member that is further; not of our time before an older state came back."""
+        """Return whether ``cursor`` is current or comes from a member that is ahead of this one.
+
+        A cursor that is ahead only because an older state was restored here does not qualify.
+        """
         return cursor >= self._index and not self._index < cursor <= self._replaced_index
 
-    # ── commands ──
+    # Commands
 
     def _answer(self, log: Log) -> Any:
         self._index = log.index
@@ -299,7 +314,9 @@ class Store(BatchingFSM):
         if loan is None:
             return [log.index, 0, b"", 0]
         answer = [log.index, loan.token, loan.item, loan.attempt]
-        # As if others were first: a session would keep no such answer, and nobody would know what he has.
+        # If the result is too large for a session to store, the client would get an error and never learn of
+        # its grant. Respond as if the request were waiting; the client then finds the grant through
+        # ``grants``.
         return [log.index, 0, b"", loan.attempt] if _is_too_large(answer, loan.item) else answer
 
     def _end(self, log: Log, shelf: str, ticket: int, is_done: bool) -> bool:
@@ -324,7 +341,7 @@ class Store(BatchingFSM):
     def _is_full(self, growth: int) -> bool:
         return growth > 0 and self._table.bytes + self._shelves.bytes + growth > self._most_bytes
 
-    # ── watchers ──
+    # Watchers
 
     def _unsubscribe(self, key: object) -> None:
         self._watchers.pop(key, None)
@@ -334,7 +351,7 @@ class Store(BatchingFSM):
             try:
                 callback()
             except Exception:
-                _log.exception("a subscriber of the Store failed, and the Store goes on")
+                _log.exception("a Store subscriber raised an exception; ignoring it")
 
 
 _VERBS: dict[str, Callable[..., Any]] = {
@@ -348,7 +365,7 @@ _VERBS: dict[str, Callable[..., Any]] = {
 
 
 def _conflict(found: dict[str, int]) -> ConflictError:
-    """What speaks against a command; of very many long keys only the first, or no session could keep the answer."""
+    """Return a ConflictError for ``found``, with fewer keys if it would be too large for a session to store."""
     error = ConflictError(found)
     if len(found) > _FEW_KEYS and len(pack_refusal(error)) > MOST_ANSWER_BYTES:
         return ConflictError(dict(islice(found.items(), _FEW_KEYS)))
@@ -356,13 +373,13 @@ def _conflict(found: dict[str, int]) -> ConflictError:
 
 
 def _is_too_large(answer: list[Any], item: bytes) -> bool:
-    """Whether no session keeps ``answer``, which has ``item`` in it."""
+    """Return whether ``answer``, which contains ``item``, is too large for a session to store."""
     most = MOST_ANSWER_BYTES
     return len(item) > most - _ROOM_IN_ANSWER and len(pack_answer(answer)) > most
 
 
 def _number(text: bytes) -> int | None:
-    """The number that was written as ``text`` says; None if it is none of 64 bits."""
+    """Parse a decimal integer. Return None if ``text`` is not one, or has too many digits for 64 bits."""
     if len(text) > 20 or not text.removeprefix(b"-").isdigit():
         return None
     return int(text)

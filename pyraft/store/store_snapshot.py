@@ -1,7 +1,7 @@
-"""The state of a ``Store`` as a stream of bytes: written while commands go on, read piece by piece.
+"""The snapshot format of ``Store``, which is written while commands continue and read incrementally.
 
-``pyraft-store-1`` and a line end, then values of msgpack one after the other: how many keys and shelves
-there are and what else the state has, each key, each shelf.
+A snapshot starts with the line ``pyraft-store-1``. A series of msgpack values follows: the header with the
+numbers of keys and semaphores, then each key, then each semaphore.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ _LARGEST_VALUE = 1 << 30
 
 
 class Header(NamedTuple):
-    """What the state has beside keys and shelves."""
+    """The last applied index and the size limit of the store."""
 
     applied: int
     most_bytes: int
 
 
 class StoreSnapshot(FSMSnapshot):
-    """A copy of the dictionary, and of what else there is."""
+    """A point-in-time copy of a ``Store``."""
 
     def __init__(self, header: Header, cells: dict[str, Cell], shelves: list[Captured]) -> None:
         self._header = header
@@ -39,7 +39,7 @@ class StoreSnapshot(FSMSnapshot):
         self._shelves = shelves
 
     def persist(self, sink: SnapshotSink) -> None:
-        """Write everything, in order, so that equal states give equal bytes."""
+        """Write the state in sorted order, so that equal states produce equal bytes."""
         pack = msgpack.Packer().pack
         parts, size = [MAGIC], 0
         for value in self._values():
@@ -64,17 +64,17 @@ class StoreSnapshot(FSMSnapshot):
 
 
 def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], Shelves]:
-    """The state that ``source`` has.
+    """Read a snapshot, and return its header, keys and semaphores.
 
     Raises:
-        CorruptStoreError: it is not the state of a Store, or not all of it.
+        CorruptStoreError: The data is not a ``Store`` snapshot, or is truncated or corrupt.
     """
     magic = b""
     while len(magic) < len(MAGIC) and (part := source.read(len(MAGIC) - len(magic))):
         magic += part
     if magic != MAGIC:
         raise CorruptStoreError(
-            f"the snapshot is not of a Store that this version knows: it begins with {magic!r}"
+            f"the snapshot is not in a Store format that this version supports: it starts with {magic!r}"
         )
     values = msgpack.Unpacker(source, max_buffer_size=_LARGEST_VALUE)
     try:
@@ -87,7 +87,7 @@ def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], Shelves]:
         for _ in range(names):
             shelves.restore_shelf(next(values))
         if next(values, None) is not None:
-            raise ValueError("something follows its end")
+            raise ValueError("unexpected data after the last value")
         return Header(*header), cells, shelves
     except (StopIteration, ValueError, TypeError) as error:
-        raise CorruptStoreError(f"the snapshot of the Store is not whole: {error!r}") from error
+        raise CorruptStoreError(f"the Store snapshot is truncated or corrupt: {error!r}") from error

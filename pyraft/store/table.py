@@ -1,6 +1,6 @@
-"""The keys of a ``Store``: values, revisions, order, size, and which session they go with.
+"""The key table of a ``Store``: values, revisions, sort order, total size and ephemeral keys.
 
-Keys in order, in pieces, so that a new one moves its neighbours only and not a million others.
+The sorted keys are kept in chunks, so that an insertion shifts one chunk rather than every later key.
 """
 
 from __future__ import annotations
@@ -12,25 +12,27 @@ from typing import NamedTuple
 from .changes import OVERHEAD, Entry, Page
 
 Cell = tuple[bytes, int, int]
-"""Value, revision, session (0 = none).  Plain tuples: the garbage collector soon leaves them alone."""
+"""A value, its revision and its session (0 for none). The garbage collector stops tracking plain tuples."""
 
 _PIECE = 1024
-"""Most keys in a piece.  In one piece a new key costs 64 µs among 100,000, and 941 among a million."""
+"""The maximum number of keys per chunk. With a single list, an insertion takes 64 µs at 100,000 keys and 941
+µs at a million.
+"""
 
 
 class Read(NamedTuple):
-    """How much a reader takes at once."""
+    """The size limits of one page."""
 
     most_keys: int
     most_bytes: int
 
 
 class Table:
-    """Keys and what belongs to them.  Not for several threads at once.
+    """The keys with their values, revisions and sessions. Not thread-safe.
 
     Attributes:
-        cells: by key.
-        bytes: what they take, about.
+        cells: The cell of each key.
+        bytes: The approximate size of all keys and values.
     """
 
     def __init__(self, cells: dict[str, Cell]) -> None:
@@ -42,12 +44,12 @@ class Table:
             self._bind(key, session)
 
     def revision(self, key: str) -> int:
-        """0 if there is no such key."""
+        """Return the revision of ``key``, or 0 if it does not exist."""
         cell = self.cells.get(key)
         return cell[1] if cell else 0
 
     def put(self, key: str, value: bytes, revision: int, session: int) -> None:
-        """Write a key; with a session it goes when that ends."""
+        """Write a key. A nonzero ``session`` makes it ephemeral."""
         old = self.cells.get(key)
         if old is None:
             self._order.add(key)
@@ -60,7 +62,7 @@ class Table:
         self._bind(key, session)
 
     def delete(self, key: str) -> bool:
-        """Remove a key; return whether it was there."""
+        """Remove a key, and return whether it existed."""
         old = self.cells.pop(key, None)
         if old is None:
             return False
@@ -70,11 +72,11 @@ class Table:
         return True
 
     def bound_to(self, session: int) -> list[str]:
-        """The keys that go with a session, in order."""
+        """Return the ephemeral keys of a session, sorted."""
         return sorted(self._bound.get(session, ()))
 
     def growth(self, puts: dict[str, bytes], deletes: list[str]) -> int:
-        """By how many bytes the table would grow."""
+        """Return the number of bytes by which these changes would grow the table."""
         cells, grown = self.cells, 0
         for key, value in puts.items():
             old = cells.get(key)
@@ -85,7 +87,9 @@ class Table:
         return grown
 
     def page(self, prefix: str, after: str, index: int, most: Read) -> Page:
-        """The first keys behind ``after``; one at least, however large."""
+        """Return the first keys under ``prefix`` that are greater than ``after``. The first key is included
+        at any size.
+        """
         entries: list[Entry] = []
         size = 0
         for key in self._order.since(prefix, after):
@@ -97,7 +101,7 @@ class Table:
         return Page(entries, index, False)
 
     def all(self, prefix: str) -> Iterator[tuple[str, Cell]]:
-        """Everything under a prefix, in order."""
+        """Iterate over all keys under ``prefix`` and their cells, in sorted order."""
         cells = self.cells
         return ((key, cells[key]) for key in self._order.since(prefix, ""))
 
@@ -118,7 +122,7 @@ def _size(key: str, value: bytes) -> int:
 
 
 class SortedKeys:
-    """A sorted set of texts.  Not for several threads at once."""
+    """A sorted set of strings. Not thread-safe."""
 
     def __init__(self, keys: Iterable[str] = ()) -> None:
         ordered = sorted(keys)
@@ -127,7 +131,7 @@ class SortedKeys:
         self._lasts = [piece[-1] for piece in self._pieces]
 
     def add(self, key: str) -> None:
-        """Take in a key that is not there yet."""
+        """Add a key, which must not be in the set."""
         if not self._pieces:
             self._pieces, self._lasts = [[key]], [key]
             return
@@ -142,7 +146,7 @@ class SortedKeys:
             self._lasts[place] = piece[-1]
 
     def remove(self, key: str) -> None:
-        """Take out a key that is there."""
+        """Remove a key, which must be in the set."""
         place = bisect_left(self._lasts, key)
         piece = self._pieces[place]
         del piece[bisect_left(piece, key)]
@@ -152,7 +156,7 @@ class SortedKeys:
             del self._pieces[place], self._lasts[place]
 
     def since(self, prefix: str, after: str) -> Iterator[str]:
-        """Those that begin with ``prefix`` and come behind ``after``, in order."""
+        """Yield the keys that start with ``prefix`` and are greater than ``after``, in sorted order."""
         if after >= prefix:
             place = bisect_right(self._lasts, after)
             first = bisect_right(self._pieces[place], after) if place < len(self._pieces) else 0

@@ -1,10 +1,8 @@
-"""What a store keeps in LMDB: entries in the database ``logs``, values in ``stable``, as records.py lays them out.
+"""The two LMDB databases of a store: ``logs`` for entries and ``stable`` for other values.
 
-Each function works within a transaction that its caller has begun.
-
-What a store holds as one value: the part in the database, and the tail that the journal has alone.
-
-Pure: readers take the value once, and no write changes it.
+``Database`` reads and writes them within a transaction that the caller provides, in the format defined by
+``records``. ``Content`` is an immutable description of the entire log, including the tail that exists only in
+the journal. A reader takes it once and is unaffected by later writes.
 """
 
 from __future__ import annotations
@@ -31,20 +29,20 @@ from .records import (
     unpack_indexes,
 )
 
-# "p" keeps them apart from every key of the user's.
+# The prefix "p" separates these internal keys from the keys of ``StableStore``, which start with "u".
 _CONFIGURATIONS = b"pconfigurations"
 _COMMITTED = b"pcommitted"
-_JOURNAL = b"pjournal"  # its identity and epoch
+_JOURNAL = b"pjournal"  # The journal's identity and epoch.
 
 
 class Database:
-    """The two of one environment."""
+    """The ``logs`` and ``stable`` databases of one environment."""
 
     def __init__(self, environment: Environment) -> None:
         self._logs = environment.logs
         self._stable = environment.stable
 
-    # -- reading -----------------------------------------------------------------------------
+    # Reads
 
     def is_empty(self, txn: Transaction) -> bool:
         return not any(txn.stat(db)["entries"] for db in (self._logs, self._stable))
@@ -52,7 +50,9 @@ class Database:
     def scan(
         self, content: Content, first: int, last: int, max_bytes: int, txn: Transaction
     ) -> list[Log] | None:
-        """The entries; None if the log's end has changed since ``content`` was looked at."""
+        """Return the entries, or None if ``content`` is stale because its tail has since moved into the
+        database.
+        """
         tail: Iterator[Block] = iter(())
         if content.tail and last >= content.tail_from:
             if self._read_epoch(txn) != content.epoch:
@@ -61,7 +61,7 @@ class Database:
         return read_entries(chain(self._blocks(txn, first), tail), first, last, max_bytes)
 
     def read_journal(self, txn: Transaction) -> tuple[int, int] | None:
-        """Identity and epoch of the journal that belongs to what is here; None if there has never been one."""
+        """Return the identity and epoch of this database's journal, or None if it has never had one."""
         record = txn.get(_JOURNAL, db=self._stable)
         if record is None:
             return None
@@ -73,7 +73,7 @@ class Database:
         return unpack_indexes(read_stable(_JOURNAL, record))[1]
 
     def _blocks(self, txn: Transaction, first: int) -> Iterator[Block]:
-        """The blocks that end at or after ``first``, ascending."""
+        """Yield the blocks that end at or after ``first``, in ascending order."""
         with txn.cursor(self._logs) as cursor:
             found = cursor.set_range(log_key(first))
             while found:
@@ -81,7 +81,9 @@ class Database:
                 found = cursor.next()
 
     def check_stable(self, txn: Transaction) -> None:
-        """Read every value once: a damaged page may hide one, and a vote that is not found counts as not given."""
+        """Read and verify every stable value. A corrupt page could hide a vote, and the server would then
+        vote again.
+        """
         count, before = 0, b""
         with txn.cursor(self._stable) as cursor:
             for key, record in cursor:
@@ -93,10 +95,10 @@ class Database:
                 count, before = count + 1, key
         expected = txn.stat(self._stable)["entries"]
         if count != expected:
-            raise CorruptStoreError(f"there are {count} stable values where {expected} were stored")
+            raise CorruptStoreError(f"found {count} stable values, but {expected} were stored")
 
     def read_content(self, txn: Transaction) -> Content:
-        """What the database holds.  The epoch is another's to find out."""
+        """Return the content of the database alone, with no tail. The caller must fill in the epoch."""
         first, last = self._read_ends(txn)
         return Content(
             first, last, self._read_configurations(txn), self._read_committed(txn), (), last + 1, 0
@@ -120,18 +122,18 @@ class Database:
         record = txn.get(_COMMITTED, db=self._stable)
         return 0 if record is None else int.from_bytes(read_stable(_COMMITTED, record), "big")
 
-    # -- writing -----------------------------------------------------------------------------
+    # Writes
 
     def put_journal(self, txn: Transaction, identity: int, epoch: int) -> None:
         txn.put(_JOURNAL, stable_record(_JOURNAL, pack_indexes((identity, epoch))), db=self._stable)
 
     def remember(self, txn: Transaction, before: Content, content: Content, journal: int) -> None:
-        """Store the values beside the log that have changed.  What the tail brought is not here yet."""
+        """Store the log's metadata if it has changed, or if it was previously stored only in the journal."""
         for key, value in _to_remember(before, content, journal):
             txn.put(key, stable_record(key, value), db=self._stable)
 
     def put(self, txn: Transaction, content: Content, batch: Batch, committed: int) -> Content:
-        """Store ``batch`` where no entries are, and the tail; return what the log holds then."""
+        """Store the tail and then ``batch``, whose indexes must be unused. Return the new content."""
         first, last = batch.runs[0][0], batch.runs[-1][1]
         append = first > content.last
         if content.tail:
@@ -155,15 +157,15 @@ class Database:
         with txn.cursor(self._logs) as cursor:
             consumed, added = cursor.putmulti(items, overwrite=False, append=append)
         if not consumed == added == len(items):
-            raise CorruptStoreError(f"LMDB took only {added} of {len(items)} blocks of log entries")
+            raise CorruptStoreError(f"LMDB stored only {added} of {len(items)} blocks of log entries")
 
     def cut(self, txn: Transaction, content: Content, runs: Sequence[tuple[int, int]]) -> Content:
-        """Drop the entries of all ``runs``; return what the log holds then.
+        """Delete the entries in ``runs``, and return the new content.
 
-        Where the tail is cut, too, what is left of it goes into the database from memory.
+        If the deletion affects the tail, the rest of the tail is written to the database from memory.
 
         Args:
-            runs: first and last index of each, both included; ascending.
+            runs: The first and last index of each range, inclusive, in ascending order.
         """
         first, last = runs[0][0], runs[-1][1]
         if not content.last or last < content.first or first > content.last:
@@ -171,16 +173,17 @@ class Database:
         if len(runs) == 1 and first <= content.first and content.last <= last:
             txn.drop(self._logs, delete=False)
             return content._replace(first=0, last=0, configurations=()).without_tail()
-        kept: list[tuple[bytes, bytes]] = []  # of the blocks that the runs cut into
+        kept: list[tuple[bytes, bytes]] = []  # The remainders of partly deleted blocks.
         with txn.cursor(self._logs) as cursor:
             cursor.set_range(log_key(first))
-            while key := cursor.key():  # b"" behind the last block
+            while key := cursor.key():  # The key is empty after the last block.
                 block = read_block(key, cursor.value())
                 if block.first > last:
                     break
                 kept.extend(left_of(block, runs))
-                cursor.delete()  # and go on to the next
-            # Up to the tail, but not all before it: the journal alone could not tell that from a loss.
+                cursor.delete()  # Also advances the cursor.
+            # A deletion that ends just before the tail but leaves earlier entries creates a gap. On the next
+            # open, a gap before the journal's first record would look like data loss, so move the tail too.
             reaches_tail = last == content.tail_from - 1 and first > content.first
             if last >= content.tail_from or reaches_tail:
                 for item in content.tail:
@@ -197,7 +200,7 @@ class Database:
 
 
 def _to_remember(before: Content, content: Content, journal: int) -> Iterator[tuple[bytes, bytes]]:
-    """The values beside the log that have changed.  What the tail brought, the database does not know yet."""
+    """Yield the metadata keys and values to write. After the tail has moved, that is all of them."""
     takes_over = content.epoch != before.epoch
     if takes_over:
         yield _JOURNAL, pack_indexes((journal, content.epoch))
@@ -208,13 +211,13 @@ def _to_remember(before: Content, content: Content, journal: int) -> Iterator[tu
 
 
 class Content(NamedTuple):
-    """What the log holds, as of the last write.  Replaced as a whole, after the write returned.
+    """The content of the log as of the last write. It is replaced as a unit once a write is durable.
 
     Attributes:
-        tail: blocks at its end that the journal has and the database has not.
-        tail_from: index of the tail's first entry; behind the last one if it is empty.
-        epoch: of the journal.  While there is a tail, the end of the log in the database is of this
-            epoch exactly: the transaction that changes it stores the next one.
+        tail: The blocks at the end of the log that are in the journal but not in the database.
+        tail_from: The index of the first entry in the tail, or ``last + 1`` if the tail is empty.
+        epoch: The journal's epoch. While there is a tail, any transaction that changes the end of the log
+            also stores the next epoch, which lets readers detect that their tail is stale.
     """
 
     first: int
@@ -226,11 +229,11 @@ class Content(NamedTuple):
     epoch: int
 
     def is_followed_by(self, batch: Batch) -> bool:
-        """Whether ``batch`` has no gaps and goes on where the log ends."""
+        """Return whether ``batch`` has no gaps and starts right after the last entry."""
         return len(batch.runs) == 1 and (not self.last or batch.runs[0][0] == self.last + 1)
 
     def with_appended(self, append: Append) -> Content:
-        """What the log holds once ``append`` is the end of its tail."""
+        """Return the content after ``append`` is added to the tail."""
         return Content(
             self.first or append.first,
             append.last,
@@ -242,15 +245,15 @@ class Content(NamedTuple):
         )
 
     def without_tail(self) -> Content:
-        """The same, all of it in the database."""
+        """Return the content after the tail has moved into the database."""
         return self._replace(tail=(), tail_from=self.last + 1)
 
 
 def with_tail(stored: Content, records: Sequence[bytes]) -> Content:
-    """What a log holds whose database holds ``stored`` and whose journal holds ``records``.
+    """Combine the content of the database with the journal's ``records``.
 
     Raises:
-        JournalDamage: they do not go together.
+        JournalCorruptError: A record is corrupt, or does not continue the log.
     """
     content = stored
     for record in records:
@@ -259,24 +262,27 @@ def with_tail(stored: Content, records: Sequence[bytes]) -> Content:
         except CorruptStoreError as error:
             raise JournalDamage(str(error)) from error
         if content.last and append.first != content.last + 1:
-            raise JournalDamage(f"it goes on with entry {append.first} after entry {content.last}")
+            raise JournalDamage(f"it continues with entry {append.first} after entry {content.last}")
         content = content.with_appended(append)
     configurations = tuple(sorted(set(content.configurations)))
     return content._replace(configurations=configurations, committed=max(stored.committed, content.committed))
 
 
 def tail_blocks(content: Content, first: int) -> Iterator[Block]:
-    """The blocks of the tail that end at or after ``first``, ascending."""
+    """Yield the blocks of the tail that end at or after ``first``, in ascending order."""
     for key, value in content.tail:
         if int.from_bytes(key, "big") >= first:
             yield read_block(key, value)
 
 
 def read_entries(blocks: Iterable[Block], first: int, last: int, max_bytes: int) -> list[Log]:
-    """Entries from ``first`` on out of ascending ``blocks``, at most to ``last``: one at least, within ``max_bytes``.
+    """Return the entries from ``first`` to at most ``last`` that fit in ``max_bytes``, and at least one.
+
+    Args:
+        blocks: The blocks to read from, in ascending order.
 
     Raises:
-        LogNotFoundError: one of them is not there.
+        LogNotFoundError: One of the entries is missing.
     """
     logs: list[Log] = []
     size = 0
@@ -295,13 +301,13 @@ def read_entries(blocks: Iterable[Block], first: int, last: int, max_bytes: int)
 
 
 def left_of(block: Block, runs: Sequence[tuple[int, int]]) -> Iterator[tuple[bytes, bytes]]:
-    """What is left of ``block`` without the ascending ``runs``, as blocks."""
+    """Yield the encoded blocks that remain of ``block`` after deleting the ascending ``runs``."""
     for first, last in _outside(block.first, block.last, runs):
         yield encode_block(last, list(block.encoded(first, last)))
 
 
 def _outside(first: int, last: int, runs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    """What is left of ``first`` to ``last`` without the ascending ``runs``, as runs."""
+    """Yield the parts of the range from ``first`` to ``last`` that lie outside the ascending ``runs``."""
     for run_first, run_last in runs:
         if run_last < first or run_first > last:
             continue

@@ -1,20 +1,21 @@
-"""The directory of one server's store: who holds it, whose it is, and whether it is complete.
+"""The directory of a store: its lock, its owner, and checks that its files are complete and still in place.
 
-    pyraft.lock       locked while a process has the store open, and so is the journal; says which
-    pyraft.creating   the store is being made; nothing in it was acknowledged to anybody yet
-    pyraft.identity   the store was made completely, when, and for which server
-    pyraft.journal    what was appended last, until data.mdb takes it over
-    data.mdb lock.mdb LMDB's own
+The directory contains these files::
 
-Made in this order: lock, creating, data.mdb with its databases, journal, identity; each durable before
-the next.  So a crash on the way leaves something that can be thrown away safely, and a data.mdb that
-is missing beside an identity is a loss, never a new server: a server that forgot its vote can
-elect two leaders for one term.
+    pyraft.lock       Locked, like the journal, while the store is open. Names the process.
+    pyraft.creating   Present while the store is being created. Nothing has been acknowledged yet.
+    pyraft.identity   Records that creation finished, when, and for which server.
+    pyraft.journal    The most recent appends, until they move into data.mdb.
+    data.mdb          LMDB's data file.
+    lock.mdb          LMDB's lock file.
 
-Is the directory of a running server still the one that it has open?
+They are created in this order, each durably before the next: lock, creating, data.mdb, journal, identity. A
+crash during creation therefore leaves files that are safe to discard. If the identity exists but data.mdb
+does not, data was lost, and the server must not start as a new one: a server that forgets its vote can help
+elect two leaders in one term.
 
-Whoever deletes it, moves it away or puts a copy in its place does not disturb the server, whose open
-files stay: it would go on acknowledging what no restart can find.
+Deleting, moving or replacing the directory does not affect a running server's open files, so the server would
+keep acknowledging writes that no restart can find. ``FileMonitor`` detects this.
 """
 
 from __future__ import annotations
@@ -39,30 +40,35 @@ IDENTITY = "pyraft.identity"
 JOURNAL = "pyraft.journal"
 FORMAT = 2
 _WITHOUT_JOURNAL = 1
-"""The format before; read and made complete.  A version that knows only this one would miss entries."""
+"""The previous format, which is upgraded on open. A version that supports only this format would miss journal
+entries.
+"""
 
 _GONE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ESTALE, errno.ELOOP})
-"""Whatever else a look at a file gives, as a refused permission, says nothing about what is there."""
+"""The errors that mean a file is gone. Others, such as a denied permission, say nothing about whether it
+exists.
+"""
 
 
 class StoreDirectory:
-    """An exclusively held store directory whose files have passed the checks.
+    """An exclusively locked store directory whose files have been checked.
 
     Attributes:
-        data_file: LMDB's data file in it.
-        journal_file: the journal in it.
-        is_new: the store was never completed: call complete() once its databases and the journal exist.
-        is_complete: no call of complete() is wanted.
-        has_data_file: data.mdb was there and is as long as it says.
+        data_file: The path of LMDB's data file.
+        journal_file: The path of the journal.
+        is_new: Whether creation of the store has never finished.
+        is_complete: Whether the store is in the current format. If not, call ``complete`` once the databases
+            and the journal exist.
+        has_data_file: Whether data.mdb already existed. If so, it has been verified.
     """
 
     def __init__(self, path: Path, server_id: str | None) -> None:
-        """Lock the directory, making it if need be, and check what is in it.
+        """Create the directory if necessary, lock it, and check its contents.
 
         Raises:
-            StorageError: another store, here or in another process, has it open.
-            ConfigError: it was made for another server id.
-            CorruptStoreError: files that were there once are missing or truncated.
+            StorageError: Another store, in this or another process, has the directory open.
+            ConfigError: The directory belongs to a different server ID.
+            CorruptStoreError: Files are missing or truncated.
         """
         self.path = path
         self.data_file = path / "data.mdb"
@@ -84,19 +90,19 @@ class StoreDirectory:
 
     @property
     def server_id(self) -> str | None:
-        """Whose it is, if anybody has ever said so."""
+        """The ID of the server that owns the directory, or None if none was recorded."""
         owner = self._identity.get("server_id")
         return owner if isinstance(owner, str) else None
 
     def complete(self, journal: int) -> None:
-        """Record that the store is complete; from now on a missing data.mdb is a loss.
+        """Record that the store is complete. From now on, a missing data.mdb means data loss.
 
         Args:
-            journal: the journal's identity.
+            journal: The journal's identity.
         """
         with disk_errors(f"cannot record the identity in {self.path}"):
-            self._lock_journal()  # it is a new file
-            # LMDB syncs its files, and nobody the directory that names them.
+            self._lock_journal()  # The journal is a new file.
+            # LMDB fsyncs its files, but not the directory that contains them.
             sync_directory(self.path)
             sync_directory(self.path.parent)
             self._identity = {**self._identity, "format": FORMAT, "journal": journal}
@@ -104,20 +110,22 @@ class StoreDirectory:
             (self.path / CREATING).unlink(missing_ok=True)
 
     def check_journal(self, journal: int) -> None:
-        """Raise CorruptStoreError if the database, which knows that ``journal``, is another directory's."""
-        if self._identity.get("journal", journal) != journal:  # the first directories did not say
+        """Raise CorruptStoreError if ``journal``, the identity recorded in the database, belongs to another
+        store.
+        """
+        if self._identity.get("journal", journal) != journal:  # Early versions did not record it.
             raise CorruptStoreError(
-                f"{IDENTITY} beside it is that of another store, as if files of two servers had been mixed"
+                f"{IDENTITY} belongs to a different store; files from two servers may have been mixed"
             )
 
     def release(self) -> None:
-        """Let others open the directory.  Idempotent."""
+        """Unlock the directory. Idempotent."""
         for lock in (self._journal_lock, self._lock):
             if lock is not None:
                 lock.release()
 
     def _lock_journal(self) -> None:
-        """Somebody may take the lock file for a leftover, and remove it while a server runs."""
+        """Lock the journal too, because an operator may mistake the lock file for a leftover and delete it."""
         if self._journal_lock is not None:
             self._journal_lock.release()
         with suppress(FileNotFoundError):
@@ -137,24 +145,25 @@ class StoreDirectory:
             self._clear_what_was_never_completed()
         else:
             self._identity = self._check_identity(identity, server_id)
-            sync_directory(self.path)  # a killed process may have written it, and not made the name durable
-            (self.path / CREATING).unlink(missing_ok=True)  # a crash may have left it
+            # A killed process may have written the identity file without making its directory entry durable.
+            sync_directory(self.path)
+            (self.path / CREATING).unlink(missing_ok=True)  # A crash may have left it behind.
         self.has_data_file = _size(self.data_file) > 0
         if self.has_data_file:
             check_data_file(self.data_file)
         elif not self.is_new:
             state = "is empty" if self.data_file.exists() else "is missing"
             raise CorruptStoreError(
-                f"{self.data_file} {state}, but {IDENTITY} says that the store was made at "
-                f"{(identity or {}).get('created_at')}: its log and votes are lost. {REJOIN}."
+                f"{self.data_file} {state}, but according to {IDENTITY} the store was created at "
+                f"{(identity or {}).get('created_at')}. Its log and votes are lost. {REJOIN}."
             )
 
     def _clear_what_was_never_completed(self) -> None:
         creating = self.path / CREATING
         if self.journal_file.exists() and not creating.exists():
             raise CorruptStoreError(
-                f"{self.journal_file} is there, but {IDENTITY} is missing beside it, as if the directory had "
-                f"not been copied completely. {REJOIN}."
+                f"{self.journal_file} exists, but {IDENTITY} is missing; the directory may have been copied "
+                f"incompletely. {REJOIN}."
             )
         if creating.exists() or _size(self.data_file) == 0:
             write_durably(creating, b"")
@@ -162,15 +171,17 @@ class StoreDirectory:
                 (self.path / name).unlink(missing_ok=True)
 
     def _check_identity(self, identity: dict[str, object], server_id: str | None) -> dict[str, object]:
-        """Refuse what is not for us; return what the identity says from now on."""
+        """Reject an unknown format or a different owner, record the owner if there was none, and return the
+        identity.
+        """
         _check_format(self.path, identity)
         owner = identity.get("server_id")
         if server_id is None or owner == server_id:
             return identity
         if owner is not None:
             raise ConfigError(
-                f"{self.path} belongs to the server {owner!r}, not to {server_id!r}: a server that takes "
-                f"over another's log and votes can break the cluster. Give {server_id!r} its own directory."
+                f"{self.path} belongs to the server {owner!r}, not to {server_id!r}. Reusing another "
+                f"server's log and votes can corrupt the cluster. Give {server_id!r} its own directory."
             )
         identity = {**identity, "server_id": server_id}
         self._write_identity(identity)
@@ -181,20 +192,21 @@ class StoreDirectory:
 
 
 class StoppedDirectory:
-    """A directory whose server is down, and cannot start until ``release``.  Nothing in it is changed.
+    """The directory of a stopped server, locked for reading. The server cannot start until ``release`` is
+    called.
 
     Attributes:
-        server_id: whose it is, if it says so.
-        created_at: when it was made.
+        server_id: The ID of the server that owns the directory, or None if none was recorded.
+        created_at: The time at which the store was created.
     """
 
     def __init__(self, path: Path) -> None:
-        """Hold it, and check what is in it.
+        """Lock the directory and check its contents, without changing anything.
 
         Raises:
-            ConfigError: it is no server's, or nothing was ever acknowledged in it.
-            StorageError: a server uses it, or it cannot be read.
-            CorruptStoreError: files that were there once are missing or damaged.
+            ConfigError: The directory contains no store, or one whose creation never finished.
+            StorageError: A server is using the directory, or it cannot be read.
+            CorruptStoreError: Files are missing or corrupt.
         """
         self.path = path
         self.data_file = path / "data.mdb"
@@ -217,11 +229,12 @@ class StoppedDirectory:
         if identity is None:
             if (self.path / CREATING).exists() or not (_size(self.data_file) or self.journal_file.exists()):
                 raise ConfigError(
-                    f"{self.path} has no server's log: {IDENTITY} is not there, and nothing else of one. Is this the "
-                    f"right directory?"
+                    f"{self.path} does not contain a server's log: found neither {IDENTITY} nor any data. "
+                    "Is this the right directory?"
                 )
             raise CorruptStoreError(
-                f"{IDENTITY} is missing in {self.path}, as if the directory had not been copied completely. {REJOIN}."
+                f"{IDENTITY} is missing in {self.path}; the directory may have been copied incompletely. "
+                f"{REJOIN}."
             )
         _check_format(self.path, identity)
         owner = identity.get("server_id")
@@ -234,13 +247,13 @@ class StoppedDirectory:
         check_data_file(self.data_file, may_mend=False)
 
     def release(self) -> None:
-        """Let a server start there.  Idempotent."""
+        """Unlock the directory, which allows its server to start. Idempotent."""
         for lock in self._locks:
             lock.release()
 
 
 def is_made(path: str | os.PathLike[str]) -> bool:
-    """Whether a store was made in that directory once, by any version."""
+    """Return whether any version of pyraft has created a store in ``path``."""
     return os.path.lexists(os.path.join(path, IDENTITY))
 
 
@@ -254,35 +267,34 @@ def _read_identity(path: Path) -> dict[str, object] | None:
     except ValueError:
         identity = None
     if not isinstance(identity, dict):
-        raise CorruptStoreError(f"{path / IDENTITY} is damaged. {REJOIN}.")
+        raise CorruptStoreError(f"{path / IDENTITY} is corrupt. {REJOIN}.")
     return identity
 
 
 def _check_format(path: Path, identity: dict[str, object]) -> None:
     if identity.get("format") not in (_WITHOUT_JOURNAL, FORMAT):
         raise StorageError(
-            f"{path} has the store format {identity.get('format')!r}, and this version of pyraft "
-            f"knows only {_WITHOUT_JOURNAL} and {FORMAT}: open it with the version that made it"
+            f"{path} has store format {identity.get('format')!r}, but this version of pyraft supports only "
+            f"{_WITHOUT_JOURNAL} and {FORMAT}. Open it with the version that created it"
         )
 
 
 class _FileLock:
-    """An exclusive lock of the operating system on a file.
+    """An ``flock`` lock on a file, which the kernel releases when the process dies.
 
-    The kernel drops it when the process dies.  LMDB alone would let a second process open the
-    same directory, and write to it.
+    LMDB alone would allow a second process to open the same directory and write to it.
     """
 
     def __init__(self, path: Path, flags: int = 0, is_reader: bool = False) -> None:
-        """Open the file.  Readers share the lock, and change nothing, not even the file."""
+        """Open the file without locking it. Readers use a shared lock and never modify the file."""
         self._path = path
         self._is_reader = is_reader
-        self._fd: int | None = None  # for __del__, if it cannot be opened
+        self._fd: int | None = None  # Set first, because __del__ runs even if the open fails.
         mode = os.O_RDONLY if is_reader else os.O_RDWR
         self._fd = os.open(path, mode | os.O_CLOEXEC | flags, 0o600)
 
     def take(self) -> None:
-        """Raise StorageError if somebody has it."""
+        """Acquire the lock without blocking. Raise StorageError if it is already held."""
         assert self._fd is not None
         try:
             fcntl.flock(self._fd, (fcntl.LOCK_SH if self._is_reader else fcntl.LOCK_EX) | fcntl.LOCK_NB)
@@ -291,19 +303,19 @@ class _FileLock:
             advice = (
                 "stop the server first"
                 if self._is_reader
-                else "close the store there first, or give this server a directory of its own"
+                else "close that store first, or give this server its own directory"
             )
             raise StorageError(f"{self._path.parent} is in use by {holder}: {advice}") from error
         _held.add(self)
 
     def sign(self, server_id: str | None) -> None:
-        """Write down who has it."""
+        """Write the process ID and server ID to the lock file."""
         assert self._fd is not None
         os.ftruncate(self._fd, 0)
         os.pwrite(self._fd, f"{os.getpid()} {server_id or ''}\n".encode(), 0)
 
     def release(self) -> None:
-        """Close the file, which unlocks it unless a parent process has it open, too."""
+        """Close the file. This releases the lock, unless a parent process also has the file open."""
         fd, self._fd = self._fd, None
         if fd is not None:
             os.close(fd)
@@ -312,8 +324,8 @@ class _FileLock:
         self.release()
 
 
-# Of this process, so that a forked child can let go of them: the lock would otherwise outlive
-# its holder for as long as the child runs, and the server could not be restarted.
+# The locks held by this process. A forked child closes them; otherwise a lock would outlive its holder for as
+# long as the child runs, and the server could not be restarted.
 _held: weakref.WeakSet[_FileLock] = weakref.WeakSet()
 
 
@@ -329,7 +341,7 @@ if hasattr(os, "register_at_fork"):
 def _holder(fd: int) -> str:
     pid, _, name = os.pread(fd, 1000, 0).decode(errors="replace").strip().partition(" ")
     if not pid:
-        return "a process that has just begun to open it"
+        return "a process that is still opening it"
     this = ", which is this process" if pid == str(os.getpid()) else ""
     return f"process {pid}{this}" + (f" (server {name!r})" if name else "")
 
@@ -342,19 +354,19 @@ def _size(path: Path) -> int:
 
 
 class Place:
-    """The files of a store, and where they were when it was opened."""
+    """Detects whether the files of an open store have been deleted, moved or replaced."""
 
     def __init__(self, directory: Path, files: Sequence[Path]) -> None:
-        """All ``files`` are open now.
+        """Record the current identity and size of ``files``, which the store must already have opened.
 
         Raises:
-            OSError: one of them cannot be looked at.
+            OSError: A file cannot be accessed.
         """
         self._directory = directory
         self._files = {file: os.stat(file) for file in files}
 
     def what_happened(self) -> str | None:
-        """Why a restart would not find these files, and what to do; None if it would."""
+        """Return an error message if a restart would not find the open files, or None if it would."""
         for file, before in self._files.items():
             try:
                 found = os.stat(file)
@@ -362,26 +374,26 @@ class Place:
                 if error.errno in _GONE:
                     return self._gone(file)
                 continue
-            # A file of ours never shrinks, but one that somebody copies over it begins empty.
+            # The store's files never shrink, but copying over a file truncates it first.
             if not os.path.samestat(found, before) or found.st_size < before.st_size:
                 return self.replaced(file)
             self._files[file] = found
         return None
 
     def replaced(self, file: Path) -> str:
-        """What to say where ``file`` is not what this server has written."""
+        """Return the error message for a ``file`` that was replaced or overwritten."""
         return (
-            f"{file} was replaced while this server was running, as if a copy of {self._directory} had been put back. "
-            f"The server stops, for what it acknowledged since that copy was made is not in there. Stop a server "
-            f"before you touch its directory. {REJOIN}"
+            f"{file} was replaced while this server was running, possibly by restoring a copy of "
+            f"{self._directory}. The server is stopping, because the copy lacks the writes acknowledged "
+            f"since it was made. Always stop a server before changing its directory. {REJOIN}"
         )
 
     def _gone(self, file: Path) -> str:
-        is_whole = not self._directory.exists()
+        is_directory_gone = not self._directory.exists()
         return (
-            f"{self._directory if is_whole else file} is gone: it was deleted or moved away while this server was "
-            f"running. The server stops, for a restart would not find what it acknowledges. If it was moved, put it "
-            f"back and start the server again. If it was deleted, the log and the votes are lost: start the server "
-            f"with an empty directory if the others have a majority without it, and it rejoins them; otherwise bring "
-            f"a backup back"
+            f"{self._directory if is_directory_gone else file} was deleted or moved while this server was running. "
+            "The server is stopping, because a restart would not find the writes that it acknowledges. If "
+            "it was moved, move it back and restart the server. If it was deleted, the log and the votes "
+            "are lost: if the other servers have a quorum, start this one with an empty directory so that "
+            "it rejoins; otherwise restore a backup"
         )

@@ -1,14 +1,11 @@
-"""The LMDB environment below a store: its memory map and how that grows, who is inside, and whether it can be believed.
+"""The LMDB environment of a store: its memory map, its transactions, and its state after a failure.
 
-It knows nothing of what is stored.  LMDB gives each reader the state of one commit; the gate exists because
-growing the map and closing pull the memory away from under whoever reads.
+This module knows nothing about the stored data. LMDB already gives each reader a consistent view, but growing
+or closing the environment unmaps memory that readers may be using, so a readers-writer lock guards it.
 
-Keeps readers out while what they read from is taken away.
-
-A forked child lets go of the LMDB environments that it has inherited, and touches nothing of its parent's.
-
-While one is open in a process, py-lmdb refuses to open its files a second time there.  So a daemon
-that forks, and whose parent ends, could never open its own directory.
+A forked child closes the environments that it inherits, without affecting its parent. py-lmdb does not open
+the same files twice in one process, so a daemon that forks and whose parent exits could otherwise never open
+its own directory.
 """
 
 from __future__ import annotations
@@ -34,57 +31,62 @@ from .verify import CORRUPT
 
 SMALLEST_MAP_SIZE = 16 * mmap.PAGESIZE
 
-# Reading and writing threads of one process: replicators, FSM runner, user threads.
+# The size of LMDB's reader table, which limits the concurrent replicator, FSM and application threads.
 _READERS = 1022
 
 _PAGES_FOR_TAIL = 16
-"""What a transaction may need beyond twice the tail, for the pages above and beside it."""
+"""The extra pages, such as branch pages, that moving the tail may need beyond twice its size."""
 
 _LOOKS_FOR_DEAD_READERS_EVERY = 64
-"""Transactions.  A look costs little, but may wait 5 ms for the interpreter."""
+"""The number of transactions between checks for dead readers. A check is cheap, but may wait 5 ms for the
+GIL.
+"""
 
 Transaction: TypeAlias = "lmdb.Transaction[bytes]"
 T = TypeVar("T")
 
 
 class Environment:
-    """One data file, open in one process.
+    """An open LMDB data file.
 
     Attributes:
-        env: LMDB's own object.
-        logs: handle of the database that holds the entries.
-        stable: and of the one that holds the other values.
-        writing: held by whoever writes, to this file or to the journal beside it.
-        unwritable: why no write is taken any more, or None.
-        unreadable: why no read is, either.
+        env: The underlying ``lmdb.Environment``.
+        logs: The handle of the database that holds the entries.
+        stable: The handle of the database that holds the other values.
+        writing: The lock to hold while writing to the data file or the journal.
+        unwritable: The reason why writes are rejected, or None.
+        unreadable: The reason why both reads and writes are rejected, or None.
     """
 
     def __init__(
         self, path: Path, directory: StoreDirectory, map_size: int, max_map_size: int | None, sync: bool
     ) -> None:
-        """Open it.
+        """Open the environment.
 
         Args:
-            path: of the directory, as its user gave it.
-            map_size: as ``checked_map_size`` returned it.
+            path: The directory as the caller spelled it, for error messages.
+            map_size: The result of ``checked_map_size``.
 
         Raises:
-            lmdb.Error, OSError, MemoryError: that cannot be done; see ``open_errors``.
+            lmdb.Error, OSError, MemoryError: The environment cannot be opened. ``open_errors`` translates
+                these.
         """
         self._path = path
         self._file = directory.data_file
         self._max_map_size = max_map_size
-        # LMDB writes the page that completes a commit with O_DSYNC, and on a Mac that leaves it to the disk when.
+        # LMDB writes the meta page of a commit with O_DSYNC, which on macOS does not flush the disk's cache.
         self._flushes_again = sync and sys.platform == "darwin"
         self._fork_guard = ForkGuard()
         self.writing = threading.Lock()
         self._gate = Gate()
-        self._end_of_file = 0  # bytes of the data file in use or free, if there is a limit
-        self._transactions = 0  # since somebody looked for dead readers
-        self._committed = 0  # LMDB's number of a commit that its file certainly has
+        # The allocated size of the data file. Kept current only if there is a size limit.
+        self._end_of_file = 0
+        self._transactions = 0  # The count since the last check for dead readers.
+        self._committed = 0  # The ID of a transaction that the file is known to contain.
         self.unwritable: str | None = None
         self.unreadable: str | None = None
-        # A new store gets the 0.9 format, which every LMDB tool reads; later it stays as it was made.
+        # Create new stores in the 0.9 format, which every LMDB tool can read. Existing stores keep their
+        # format.
         open_environment = lmdb.open if directory.has_data_file else partial(lmdb.open, lib_version=0)
         self.env = open_environment(
             str(directory.path),
@@ -93,42 +95,43 @@ class Environment:
             mode=0o700,
             max_readers=_READERS,
             max_dbs=2,
-            max_spare_txns=0,  # a forked child would give the spare one's place to another reader
+            # A forked child would free a spare transaction's reader slot, which the parent still uses.
+            max_spare_txns=0,
         )
         try:
-            self.env.reader_check()  # see _clear_dead_readers
+            self.env.reader_check()  # See _clear_dead_readers.
             self._page_bytes = self.env.stat()["psize"]
             self.logs = self.env.open_db(b"logs", create=directory.is_new)
             self.stable = self.env.open_db(b"stable", create=directory.is_new)
             self._closed_in_children = ClosedInChildren(self.env)
-            self._closed_in_children.nobody_uses_it()  # now: the first transaction is yet to come
+            self._closed_in_children.nobody_uses_it()  # This must happen before the first transaction.
         except BaseException:
             self.env.close()
             raise
 
     def is_ours(self) -> None:
-        """All that is in the file now is there to stay."""
+        """Record the current size and last transaction ID of the file as the baseline for later checks."""
         self._look_at_size()
         self._committed = self.env.info()["last_txnid"]
 
     def close(self) -> None:
-        """Wait until the readers have left, and let go of the file."""
+        """Wait for the active readers to finish, and close the file."""
         with self._gate.alone():
             if self.unreadable is None:
-                self.unreadable = f"the store {self._path} is closed: open it again to use it"
+                self.unreadable = f"the store {self._path} is closed. Reopen it to use it"
             self.env.close()
 
-    # -- may it be used? ---------------------------------------------------------------------
+    # Usability checks
 
     def is_inherited(self) -> bool:
-        """Whether this is a forked child, to which nothing of it belongs."""
+        """Return whether this process is a forked child of the one that opened the environment."""
         return self._fork_guard.is_child
 
     def check_usable(self) -> None:
-        """Any thread, before it takes a lock.
+        """Check that the environment can be used. Call this from any thread, before taking a lock.
 
         Raises:
-            StorageError: it may not be read or written here, or not any more.
+            StorageError: The environment is closed or unmapped, or this process is a forked child.
         """
         if self._fork_guard.is_child:
             try:
@@ -139,24 +142,24 @@ class Environment:
             raise StorageError(self.unreadable)
 
     def check_writable(self) -> None:
-        """While ``writing`` is held.
+        """Check that writes are accepted. The caller must hold ``writing``.
 
         Raises:
-            StorageError: no write is taken any more.
+            StorageError: The environment no longer accepts writes.
         """
         why = self.unreadable or self.unwritable
         if why is not None:
             raise StorageError(why)
 
     def latch(self, error: BaseException, file: Path | None = None) -> None:
-        """After a write that may be on the disk or not, take no more."""
+        """Reject all further writes, after a write that may or may not have reached the disk."""
         self.unwritable = (
-            f"a write to {file or self._file} failed earlier ({error}) and what the disk holds "
-            f"is open: restart the server to open the store again"
+            f"an earlier write to {file or self._file} failed ({error}), so the state on disk is unknown. "
+            "Restart the server to reopen the store"
         )
 
     def has_lost_commits(self) -> bool:
-        """Whether somebody has copied an older file over this one, which is the same file then."""
+        """Return whether an older copy was written over the data file, which keeps its inode."""
         self._gate.enter()
         try:
             before = self._committed
@@ -165,17 +168,18 @@ class Environment:
             self._gate.leave()
         return found < before
 
-    # -- transactions ------------------------------------------------------------------------
+    # Transactions
 
     def read(self, work: Callable[[Transaction], T]) -> T:
-        """Return what ``work`` returns, run in a read transaction of its own.
+        """Run ``work`` in a new read transaction and return its result.
 
-        Short work only: pages that others free meanwhile cannot be reused until it ends.
+        Keep ``work`` short: pages that are freed while the transaction is open cannot be reused until it
+        ends.
         """
         self.check_usable()
         self._gate.enter()
         try:
-            if self.unreadable is not None:  # closed since
+            if self.unreadable is not None:  # Closed since the check above.
                 raise StorageError(self.unreadable)
             with self.env.begin() as txn:
                 return work(txn)
@@ -187,13 +191,14 @@ class Environment:
             self._gate.leave()
 
     def write(self, change: Callable[[Transaction], T], publish: Callable[[T], None]) -> None:
-        """Run ``change`` in one transaction and commit it, growing the map as often as that needs.
+        """Run ``change`` in one transaction and commit it, growing the map as often as necessary.
 
-        While ``writing`` is held.
+        The caller must hold ``writing``.
 
         Args:
-            change: may run more than once, each time on the state before.
-            publish: gets what ``change`` returned, once that is durable.
+            change: The function that makes the change. It may run more than once, each time on the original
+                state.
+            publish: Called with the result of ``change`` once the commit is durable.
         """
         self._transactions += 1
         if self._transactions >= _LOOKS_FOR_DEAD_READERS_EVERY:
@@ -218,12 +223,12 @@ class Environment:
             if self._max_map_size is not None:
                 self._look_at_size()
         except lmdb.MapFullError:
-            self._abort(txn)  # nothing is written: the caller makes room and tries again
+            self._abort(txn)  # Nothing was written. The caller grows the map and retries.
             raise
         except (
             CorruptStoreError,
             SystemError,
-        ) as error:  # the latter is what py-lmdb raises for a damaged page
+        ) as error:  # py-lmdb raises SystemError for a corrupt page.
             self._abort(txn)
             self.latch(error)
             raise corrupt(self._file, error) from error
@@ -233,43 +238,46 @@ class Environment:
             raise write_error(self._file, error, self._file) from error
         except BaseException as error:
             self._abort(txn)
-            if committing:  # a signal came between the commit and the line that publishes it
+            if committing:  # A signal may have arrived between the commit and its publication.
                 self.latch(error)
             raise
 
     def _commit(self, txn: Transaction) -> None:
-        self._committed = txn.id() - 1  # this one may be empty, and then LMDB gives its number away again
+        self._committed = txn.id() - 1  # Not this transaction's own ID: if it is empty, LMDB reuses the ID.
         txn.commit()
         if self._flushes_again:
             self.env.sync(True)
 
     def _abort(self, txn: Transaction | None) -> None:
-        # Alone, because py-lmdb's abort waits until no thread is in a call on this environment.
-        # A few busy readers, of which one always is, held it up for minutes.
+        # Exclude readers, because py-lmdb's abort waits until no thread is in a call on this environment. A
+        # few busy readers with overlapping calls can delay it for minutes.
         if txn is not None:
-            with self._gate.alone(), suppress(lmdb.Error):  # what failed to commit has ended already
+            # A transaction that failed to commit has already ended.
+            with self._gate.alone(), suppress(lmdb.Error):
                 txn.abort()
 
     def _clear_dead_readers(self) -> int:
-        """Forget readers of other processes that were killed; return how many there were.
+        """Clear the reader slots of processes that were killed, and return their number.
 
-        No page that was in use when such a one began to read would ever be used again.
+        A stale slot prevents the reuse of every page that was in use when its reader started.
         """
         self._transactions = 0
         with suppress(lmdb.Error):
             return self.env.reader_check()
         return 0
 
-    # -- room --------------------------------------------------------------------------------
+    # Capacity
 
     def has_room_for_tail(self, size: int) -> bool:
-        """Whether a transaction could take over a tail of ``size`` bytes: with a limit, the file may be full."""
+        """Return whether a tail of ``size`` bytes could be moved into the database without exceeding the size
+        limit.
+        """
         if self._max_map_size is None:
             return True
         return self._end_of_file + room_for_tail(size, self._page_bytes) <= self._max_map_size
 
     def figures(self, txn: Transaction) -> dict[str, int]:
-        """Bytes of the map, of the file that were ever used, and that are in use now."""
+        """Return the size of the map, the high-water mark of the file and the bytes currently in use."""
         info = self.env.info()
         databases = [txn.stat(self.logs), txn.stat(self.stable)]
         live_pages = sum(db["branch_pages"] + db["leaf_pages"] + db["overflow_pages"] for db in databases)
@@ -280,25 +288,25 @@ class Environment:
         }
 
     def grow(self, full: lmdb.MapFullError) -> None:
-        """Double the map, at most to the limit; StoreFullError if it cannot grow."""
+        """Double the map, up to the limit. Raise StoreFullError if it cannot grow."""
         size, limit = self.env.info()["map_size"], self._max_map_size
         larger = size * 2 if limit is None else min(size * 2, _whole_pages(limit))
         if larger <= size:
             raise StoreFullError(
-                f"{self._file} would need more than max_map_size={limit} bytes: raise the "
-                f"limit, or take snapshots more often so that the log stays shorter"
+                f"{self._file} would exceed max_map_size={limit} bytes. Raise the limit, or take snapshots "
+                "more often to keep the log shorter"
             ) from full
         self._check_address_space(larger)
         with self._gate.alone():
             try:
                 self.env.set_mapsize(larger)
             except (lmdb.Error, OSError, MemoryError) as error:
-                # The old map is gone: a read would touch memory that is not there.
-                self.unreadable = f"{self._file} could not be mapped again: {error}"
+                # The old map is gone, so any read would access unmapped memory.
+                self.unreadable = f"failed to remap {self._file}: {error}"
                 raise StorageError(self.unreadable) from error
 
     def _check_address_space(self, size: int) -> None:
-        # LMDB unmaps before it maps anew, so it is asked only once we know that it will succeed.
+        # LMDB unmaps the old region before it maps the new one, so first make sure that the new one will fit.
         try:
             mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ).close()
         except (OSError, OverflowError, ValueError) as error:
@@ -311,21 +319,21 @@ class Environment:
 
 
 def room_for_tail(tail_bytes: int, page_bytes: int) -> int:
-    """Bytes that a transaction may need that takes a tail of ``tail_bytes`` over."""
+    """Return the number of bytes that a transaction may need to move a tail of ``tail_bytes`` into the
+    database.
+    """
     return 2 * tail_bytes + _PAGES_FOR_TAIL * page_bytes
 
 
 def checked_map_size(map_size: int, limit: int | None) -> int:
-    """How large the map is to be at first.
+    """Validate both sizes, and return the initial size of the map.
 
     Raises:
-        ConfigError: a size is out of range.
+        ConfigError: A size is too small.
     """
     for name, size in (("map_size", map_size), ("max_map_size", limit)):
         if size is not None and size < SMALLEST_MAP_SIZE:
-            raise ConfigError(
-                f"{name}={size} is too small for a store: use at least {SMALLEST_MAP_SIZE} bytes"
-            )
+            raise ConfigError(f"{name} must be at least {SMALLEST_MAP_SIZE} bytes, got {size}")
     return _whole_pages(map_size if limit is None else min(map_size, limit))
 
 
@@ -334,7 +342,7 @@ def _whole_pages(size: int) -> int:
 
 
 class Gate:
-    """Lets many inside at once, or one alone.  Entering costs two acquisitions of a free lock."""
+    """A readers-writer lock that favors the writer. An uncontended reader takes a mutex twice."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition(threading.Lock())
@@ -342,7 +350,7 @@ class Gate:
         self._closed = False
 
     def enter(self) -> None:
-        """Go in, once nobody is alone inside.  Not from inside: whoever waits to be alone is first."""
+        """Acquire shared access. Not reentrant: a nested call would deadlock with a waiting writer."""
         with self._changed:
             while self._closed:
                 self._changed.wait()
@@ -356,7 +364,7 @@ class Gate:
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """Wait until everybody has left, and keep them out.  One thread at a time."""
+        """Wait for all readers to leave, and hold exclusive access. Only one thread may call this at a time."""
         with self._changed:
             self._closed = True
             while self._inside:
@@ -370,7 +378,7 @@ class Gate:
 
 
 class ClosedInChildren:
-    """Has ``environment`` closed in every child that is forked off, for as long as this object lives."""
+    """Closes an environment in every forked child, for as long as this object is alive."""
 
     def __init__(self, environment: lmdb.Environment) -> None:
         self._environment = environment
@@ -378,21 +386,22 @@ class ClosedInChildren:
         _all.add(self)
 
     def nobody_uses_it(self) -> None:
-        """There is no transaction now, and only the store refers to the environment: so it looks when unused.
+        """Record the reference count of the idle environment, when only the store refers to it.
 
-        A call of its own, because whoever makes this object has a reference in his hands.
+        This cannot be done in ``__init__``, because the constructor's caller holds an additional reference.
         """
         self._unused = self._count()
 
     def _count(self) -> int:
-        """References to it.  Each transaction has one, and so has each call of another thread."""
+        """Return the environment's reference count. Each transaction and each call in progress adds one."""
         return sys.getrefcount(self._environment)
 
     def close(self) -> None:
-        """In a child: close it, unless a thread that has not come along was using it.
+        """Close the environment in a forked child, unless another thread was using it at the time of the
+        fork.
 
-        Then closing would wait for that thread for ever, or give the parent's place in the table of
-        readers to somebody else.
+        In that case, closing would either wait forever for a thread that does not exist in the child, or free
+        the parent's slot in the reader table.
         """
         if self._count() <= self._unused:
             self._environment.close()

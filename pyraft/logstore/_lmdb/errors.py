@@ -1,4 +1,6 @@
-"""What LMDB's errors mean to who runs the server: damage, a full disk, too little address space, or anything else."""
+"""Translate LMDB's errors for operators: corruption, a full disk, too little address space, or another
+failure.
+"""
 
 from __future__ import annotations
 
@@ -18,34 +20,34 @@ from .journal import JournalDamage
 from .verify import CORRUPT
 
 _LITTLE_ROOM = 16 * mmap.PAGESIZE
-"""Bytes on the disk below which a write that failed is taken to have lacked room."""
+"""If a write fails with EIO and the disk has fewer free bytes than this, the disk is considered full."""
 
 
 def corrupt(file: Path, finding: object) -> CorruptStoreError:
-    """``file`` cannot be believed."""
-    return CorruptStoreError(f"{file} is damaged: {finding}. {REJOIN}.")
+    """Return the error for a corrupt ``file``, with advice on how to recover."""
+    return CorruptStoreError(f"{file} is corrupt: {finding}. {REJOIN}.")
 
 
 def read_error(file: Path, error: lmdb.Error) -> StorageError:
-    """A transaction that reads failed."""
+    """Return the error for a failed read transaction."""
     return StorageError(f"cannot read {file}: {error}{what_now(_code(error))}")
 
 
 def write_error(file: Path, error: lmdb.Error | OSError, data_file: Path) -> StorageError:
-    """A write to ``file`` failed."""
+    """Return the error for a failed write to ``file``."""
     if isinstance(error, CORRUPT):
         return corrupt(data_file, error)
     if _is_disk_full(error, file.parent):
-        return StoreFullError(f"no room on the disk for {file}: {error}{what_now(errno.ENOSPC)}")
+        return StoreFullError(f"not enough disk space for {file}: {error}{what_now(errno.ENOSPC)}")
     return StorageError(f"cannot write to {file}: {error}{what_now(_code(error))}")
 
 
 @contextmanager
 def open_errors(directory: StoreDirectory, map_size: int) -> Iterator[None]:
-    """Say what kept a store from being opened.
+    """Translate the errors raised while a store is being opened.
 
     Raises:
-        StorageError, CorruptStoreError: something did.
+        StorageError, CorruptStoreError: The store could not be opened.
     """
     file = directory.data_file
     try:
@@ -57,24 +59,24 @@ def open_errors(directory: StoreDirectory, map_size: int) -> Iterator[None]:
         raise corrupt(file, error) from error
     except (lmdb.MemoryError, MemoryError) as error:
         raise StorageError(
-            f"cannot map {map_size} bytes for {file}: {error}. Give a smaller map_size, or lift "
-            f"the limit of this process's address space (ulimit -v)."
+            f"cannot map {map_size} bytes for {file}: {error}. Use a smaller map_size, or raise the address "
+            "space limit of this process (ulimit -v)."
         ) from error
     except lmdb.Error as error:
         full = isinstance(error, lmdb.MapFullError) or _is_disk_full(error, directory.path)
         kind = StoreFullError if full else StorageError
-        raise kind(f"cannot open {file}, or lock.mdb beside it: {error}{what_now(_code(error))}") from error
+        raise kind(f"cannot open {file} or its lock.mdb: {error}{what_now(_code(error))}") from error
 
 
 def _code(error: lmdb.Error | OSError) -> int | None:
-    """The system's number of what went wrong; LMDB's own ones are negative."""
+    """Return the errno of ``error``. LMDB's own error codes are negative."""
     code: int | None = error.errno if isinstance(error, OSError) else getattr(error, "code", None)
     return code
 
 
 def _is_disk_full(error: lmdb.Error | OSError, path: Path) -> bool:
     code = _code(error)
-    if code == errno.EIO:  # LMDB's name for a write of which only the first part found room, too
+    if code == errno.EIO:  # LMDB also reports a short write as EIO.
         with suppress(OSError):
             disk = os.statvfs(path)
             return disk.f_bavail * disk.f_frsize < _LITTLE_ROOM

@@ -1,31 +1,28 @@
-"""A file of fixed size in front of LMDB: one flush makes a small batch durable, where a commit takes two.
+"""A fixed-size write-ahead journal that makes a small batch durable with one fsync, where LMDB needs two.
 
-It holds *records* of the current *epoch*, in the order in which they were written.  The database
-remembers the epoch.  The transaction that takes over what the records hold also stores the next
-epoch, so that the same commit which makes the entries LMDB's makes the records void; the file
-itself is not touched, and its room is written anew.  There is no instant in which a power cut
-could lose a record, or count one twice.
+The journal holds the *records* of the current *epoch*, in the order in which they were written. The database
+stores the epoch. The transaction that moves the records into the database also stores the next epoch, so a
+single commit both adds the entries to LMDB and invalidates the records. The journal itself is not modified,
+and its space is reused. A power failure at any point can neither lose a record nor apply it twice.
 
-Layout: blocks of 4 KiB.  The first says what file this is and never changes.  A record begins with
-a block and takes as many as it needs, so no block that holds something acknowledged is ever written
-anew, torn or not.  Blocks consist of sectors of 512 bytes:
+The file consists of 4 KiB blocks. The first block is a header that never changes. Each record starts at a
+block boundary, so no write, torn or not, touches a block that holds a valid acknowledged record. Blocks
+consist of 512-byte sectors:
 
-    500 bytes of content, CRC-32 (4), tag (8)
+    content (500 bytes), CRC-32 (4), tag (8)
 
-The tag is the epoch and the record's number in it; numbers count from 0 without gaps.  The content of
-a record's sectors, one behind the other, is its length (4 bytes) and its bytes.  Numbers are least
-significant byte first; the CRC goes over content and tag, and goes on from the file's identity.
+The tag combines the epoch with the record's sequence number, which counts from 0 without gaps. The
+concatenated content of a record's sectors is its length (4 bytes) followed by its data. Numbers are
+little-endian. The CRC covers the content and the tag, and is seeded with the identity of the file.
 
-A record is written only once the one before it is durable.  So whatever a power cut leaves of an
-unfinished one is the last thing in the file, and lacks a sector: there is an older record's, or a *blank*
-one, which has no content and the tag 0.  The file is made of blank sectors, for a disk that has lost
-something gives zeros.  Those and whatever else does not fit are damage to something that was
-acknowledged, and are refused.  What cannot be told is a journal of an earlier moment of its epoch in
-the place of this one.
+A record is written only after the previous one is durable. A record torn by a power failure is therefore the
+last one, and at least one of its sectors still belongs to an older record or is *blank* (empty, with tag 0).
+A new file is filled with blank sectors rather than zeros, because a disk that loses data returns zeros. Zeros
+and any other invalid sector are treated as corruption of acknowledged data, and the journal is rejected. The
+one undetectable case is a journal replaced with an earlier copy from the same epoch.
 
-Assumes of the disk what LMDB assumes, too: that a sector is written whole or not at all.  Where the
-machine's pages are larger than 4 KiB, the kernel may write neighbours of a record anew, with the bytes
-that they have; then that is what keeps them.
+Like LMDB, the journal assumes that the disk writes each sector atomically. If memory pages are larger than 4
+KiB, the kernel may rewrite neighboring records with the same bytes, and the same assumption protects them.
 """
 
 from __future__ import annotations
@@ -46,15 +43,15 @@ BLOCK = 4096
 SECTOR = 512
 FILE_BYTES = 512 * 1024
 LARGEST_RECORD = 64 * 1024
-"""Bytes.  What is larger costs less in a commit of its own than written twice."""
+"""The maximum record size in bytes. A larger batch is cheaper to commit directly than to write twice."""
 
 _MAGIC = b"pyraft journal 2"
 _MAGIC_OF_ZEROS = b"pyraft journal 1"
-"""Of the first journals, where zeros stood for blank sectors."""
-_TITLE = struct.Struct("<16sQQI")  # magic, identity, size of the file, CRC-32 of these
+"""The magic of the first journal format, in which blank sectors were all zeros."""
+_TITLE = struct.Struct("<16sQQI")  # Magic, identity, file size, and the CRC-32 of these.
 _CRC = struct.Struct("<I")
 _TAG = struct.Struct("<Q")
-_CONTENT = SECTOR - _CRC.size - _TAG.size  # bytes of a sector
+_CONTENT = SECTOR - _CRC.size - _TAG.size  # The content bytes per sector.
 _LENGTH = struct.Struct("<I")
 _NUMBER_BITS = 16
 _TAGS = struct.Struct(f"<{SECTOR - _TAG.size}xQ")
@@ -62,53 +59,53 @@ _ZEROS = bytes(SECTOR)
 
 
 class JournalDamage(CorruptStoreError):
-    """What a journal holds cannot be, or is not all of what was acknowledged."""
+    """The journal is invalid, or lacks acknowledged records."""
 
 
 class _Found(NamedTuple):
-    """What a file holds of an epoch."""
+    """The records of one epoch that were found in the file."""
 
     records: list[bytes]
-    last: int  # where the last one begins
-    end: int  # where the next one goes
-    torn: int  # bytes from there on that an unfinished one has touched
+    last: int  # The offset of the last record.
+    end: int  # The offset for the next record.
+    torn: int  # The number of bytes after ``end`` that a torn record touched.
 
 
 class Journal:
-    """An open journal.  One thread at a time.
+    """An open journal. Use it from one thread at a time.
 
     Attributes:
-        identity: which journal it is; a number of 64 bits.
-        records: what it held when it was opened, in the order of writing.
-        used: bytes of the file that hold records of the present epoch.
+        identity: The 64-bit number that ties the journal to its database.
+        records: The records found when the journal was opened, oldest first.
+        used: The number of bytes occupied by records of the current epoch.
     """
 
     def __init__(self, path: Path, identity: int, epoch: int, sync: bool) -> None:
-        """Open the journal that ``create`` has made, and read what is in it.
+        """Open a journal that was made by ``create``, and read its records.
 
         Args:
-            identity, epoch: what the database says.
-            sync: False: writes are not flushed; for tests.
+            identity, epoch: The values stored in the database.
+            sync: Whether writes are flushed to disk. Use False only in tests.
 
         Raises:
-            JournalDamage: it is missing, another one, cut off, or damaged.
-            OSError: it cannot be read or written.
+            JournalCorruptError: The file is missing, truncated or corrupt, or belongs to another store.
+            OSError: The file cannot be read or written.
         """
         self._path = path
         self._fd: int | None = None
         self.identity = identity
         self._epoch = epoch
         self._sync = sync
-        self._written: list[tuple[int, int]] = []  # where each record of this epoch begins, and its tag
-        # On a Mac, O_DSYNC leaves it to the disk when to write.
+        self._written: list[tuple[int, int]] = []  # The offset and tag of each record written in this epoch.
+        # On macOS, O_DSYNC does not flush the disk's cache.
         self._is_mac = sys.platform == "darwin"
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_DSYNC if sync and not self._is_mac else 0)
         try:
             self._fd = os.open(path, flags)
         except FileNotFoundError:
             raise JournalDamage(
-                "it is missing, and the database says that it was there: entries that were acknowledged "
-                "may be lost, as if the directory had not been copied completely"
+                "the file is missing although the database refers to it, so acknowledged entries may be "
+                "lost; the directory may have been copied incompletely"
             ) from None
         try:
             content = os.pread(self._fd, FILE_BYTES + 1, 0)
@@ -117,27 +114,30 @@ class Journal:
             self._blank = _blank(identity)
             self.records = found.records
             self._number, self.used = len(found.records), found.end - BLOCK
-            if found.torn:  # or its leftovers could complete another one that is torn in its turn
+            # Erase the torn record, or its sectors could complete a later torn record with the same tag.
+            if found.torn:
                 self._write(self._blank * (found.torn // SECTOR), found.end)
             if sync and found.records:
-                # The one before was killed in writing it, or its flush failed: it may be there and not
-                # durable.  A flush that failed once succeeds the next time without having written.
+                # The previous process may have been killed while writing the last record, or its fsync may
+                # have failed, leaving the record visible but not durable. Rewrite it: after a failed fsync,
+                # the next one succeeds without writing anything.
                 self._write(content[found.last : found.end], found.last)
         except BaseException:
             self.close()
             raise
 
     def has_room(self, size: int) -> bool:
-        """Whether a record of ``size`` bytes fits behind the others."""
+        """Return whether a record of ``size`` bytes can be appended."""
         return size <= LARGEST_RECORD and BLOCK + self.used + _size_on_disk(size) <= FILE_BYTES
 
     def append(self, pieces: Sequence[bytes], size: int) -> None:
-        """Write a record of all ``pieces``, which are ``size`` bytes; durable on return.
+        """Append a record made of ``pieces``, which total ``size`` bytes. It is durable when the call
+        returns.
 
-        One system call: each may cost 5 ms beside a thread that computes.
+        This uses a single system call, because each call can cost 5 ms if another thread is CPU-bound.
 
         Raises:
-            OSError: whether the record is there is open; nothing may be written any more.
+            OSError: The record may or may not be stored. The caller must not write again.
         """
         record = b"".join((_LENGTH.pack(size), *pieces))
         record = _in_sectors(record, self.identity, _tag(self._epoch, self._number))
@@ -148,22 +148,24 @@ class Journal:
         self._number += 1
 
     def begin(self, epoch: int) -> None:
-        """The records are void, and the database knows; go on with a later ``epoch``."""
-        self._written = []  # first: the next record may be written there
+        """Start a new ``epoch``, which the database must already have stored. This discards the current
+        records.
+        """
+        self._written = []  # Reset this first, because the next record overwrites the old ones.
         self._epoch, self._number, self.used = epoch, 0, 0
 
     def is_overwritten(self) -> bool:
-        """Whether a record is not there any more, as if a copy had been written over the file.  Any thread."""
+        """Return whether a written record has vanished, as when a copy is written over the file. Thread-safe."""
         written, fd = self._written, self._fd
         if not written or fd is None:
             return False
-        expected = written[:]  # another thread goes on
+        expected = written[:]  # Copy it, because the writer thread may append.
         try:
             content = os.pread(fd, expected[-1][0] + SECTOR, 0)
-        except OSError:  # closed meanwhile; or the disk fails, which others find
+        except OSError:  # The file was just closed, or the disk is failing, which a write will detect.
             return False
         is_there = all(content[at : at + SECTOR].endswith(_TAG.pack(tag)) for at, tag in expected)
-        # Both looked at afterwards: another thread may have closed the file, or begun to write anew there.
+        # Check both after the read: another thread may have closed the file or started a new epoch during it.
         return not is_there and self._written is written and self._fd is not None
 
     def close(self) -> None:
@@ -185,12 +187,12 @@ class Journal:
 
 
 def create(path: Path, identity: int) -> None:
-    """Make an empty journal, durably; one that is there is replaced.
+    """Durably create an empty journal, replacing any existing one.
 
-    All of it is written, so that no later write has to look for room.
+    The entire file is written now, so that later writes never need to allocate disk space.
 
     Raises:
-        OSError: it cannot be written.
+        OSError: The file cannot be written.
     """
     title = _TITLE.pack(_MAGIC, identity, FILE_BYTES, 0)[:-4]
     first = (title + crc32(title).to_bytes(4, "little")).ljust(BLOCK, b"\0")
@@ -198,11 +200,11 @@ def create(path: Path, identity: int) -> None:
 
 
 def read_records(path: Path, identity: int, epoch: int) -> list[bytes]:
-    """What the journal of a stopped server holds.  Changes nothing.
+    """Return the records in the journal of a stopped server, without modifying the file.
 
     Raises:
-        JournalDamage: as ``Journal``.
-        OSError: it cannot be read.
+        JournalCorruptError: The file is truncated or corrupt, or belongs to another store.
+        OSError: The file cannot be read.
     """
     with path.open("rb") as file:
         content = file.read(FILE_BYTES + 1)
@@ -212,21 +214,21 @@ def read_records(path: Path, identity: int, epoch: int) -> list[bytes]:
 
 def _check_title(content: bytes, identity: int) -> None:
     if len(content) < _TITLE.size:
-        raise JournalDamage(f"it has {len(content)} bytes of {FILE_BYTES}: it was truncated")
+        raise JournalDamage(f"it was truncated to {len(content)} of {FILE_BYTES} bytes")
     magic, found, size, checksum = _TITLE.unpack_from(content)
     if magic not in (_MAGIC, _MAGIC_OF_ZEROS) or checksum != crc32(content[: _TITLE.size - 4]):
-        raise JournalDamage("it does not begin like a journal")
+        raise JournalDamage("it does not start with a valid journal header")
     if found != identity:
-        raise JournalDamage("it belongs to another store, as if files of two servers had been mixed")
+        raise JournalDamage("it belongs to a different store; files from two servers may have been mixed")
     if size != FILE_BYTES or len(content) != size:
-        raise JournalDamage(f"it has {len(content)} bytes where {size} are expected")
+        raise JournalDamage(f"it has {len(content)} bytes instead of {size}")
 
 
 def _read(content: bytes, identity: int, epoch: int) -> _Found:
-    """The records of ``epoch``.
+    """Parse the records of ``epoch``.
 
     Raises:
-        JournalDamage: one that was acknowledged is damaged or missing, or the epoch is not the latest.
+        JournalCorruptError: An acknowledged record is corrupt or missing, or the file contains a later epoch.
     """
     file = _Sectors(content, identity)
     records: list[bytes] = []
@@ -242,19 +244,20 @@ def _read(content: bytes, identity: int, epoch: int) -> _Found:
     if any(file.is_whole(sector) for sector in behind if file.tags[sector] > expected):
         if any(file.is_whole(sector) for sector in behind if file.tags[sector] >= next_epoch):
             raise JournalDamage(
-                "it is ahead of the database, as if a commit had been lost or an older copy put in its place"
+                "it is ahead of the database; a commit may have been lost, or the database replaced with "
+                "an older copy"
             )
-        raise JournalDamage(f"record {len(records)} is damaged, and later ones are there")
+        raise JournalDamage(f"record {len(records)} is corrupt, but later records exist")
     touched = [sector for sector in behind if file.tags[sector] == expected]
     torn = -(-(touched[-1] + 1) * SECTOR // BLOCK) * BLOCK - at if touched else 0
     return _Found(records, last, at, torn)
 
 
 class _Sectors:
-    """The sectors of a file, by number.
+    """The sectors of a journal file, by number.
 
     Attributes:
-        tags: what each of them has in the place of its tag.
+        tags: The unverified tag field of each sector.
     """
 
     def __init__(self, content: bytes, identity: int) -> None:
@@ -267,29 +270,31 @@ class _Sectors:
         return self._content[sector * SECTOR : sector * SECTOR + _CONTENT]
 
     def is_whole(self, sector: int) -> bool:
-        """Whether it is as it was written."""
+        """Return whether the sector matches its checksum."""
         checksum = crc32(_TAG.pack(self.tags[sector]), crc32(self.content(sector), self._seed))
         found: int = _CRC.unpack_from(self._content, sector * SECTOR + _CONTENT)[0]
         return found == checksum
 
     def is_of(self, sector: int, tag: int) -> bool:
-        """Whether it is of the record of that tag, and not what was there before.
+        """Return whether the sector belongs to the record with ``tag``, rather than being blank or older.
 
         Raises:
-            JournalDamage: it is neither.
+            JournalCorruptError: The sector is corrupt.
         """
         if self.is_whole(sector):
             return self.tags[sector] == tag
         if self._may_be_zeros and self._content.startswith(_ZEROS, sector * SECTOR):
             return False
-        raise JournalDamage(f"sector {sector} is neither that of record {tag & 0xFFFF} nor an older one")
+        raise JournalDamage(
+            f"sector {sector} belongs neither to record {tag & 0xFFFF} nor to an older record"
+        )
 
 
 def _read_record(file: _Sectors, first: int, tag: int) -> bytes | None:
-    """The record that begins with the sector ``first``; None if none was finished there.
+    """Return the record that starts at sector ``first``, or None if no complete record was written there.
 
     Raises:
-        JournalDamage: it was finished, and is damaged.
+        JournalCorruptError: The record is corrupt.
     """
     if not file.is_of(first, tag):
         return None
@@ -307,7 +312,7 @@ def _tag(epoch: int, number: int) -> int:
 
 
 def _in_sectors(record: bytes, identity: int, tag: int) -> bytes:
-    """``record`` as it is written, without the blank sectors that make it whole blocks."""
+    """Split ``record`` into checksummed sectors, without padding it to a block boundary."""
     seed, end = crc32(identity.to_bytes(8, "little")), _TAG.pack(tag)
     record = record.ljust(-(-len(record) // _CONTENT) * _CONTENT, b"\0")
     pieces: list[bytes] = []
@@ -322,6 +327,6 @@ def _blank(identity: int) -> bytes:
 
 
 def _size_on_disk(size: int) -> int:
-    """Bytes that a record of ``size`` bytes takes in the file."""
+    """Return the number of bytes that a record of ``size`` bytes occupies in the file."""
     sectors = -(-(_LENGTH.size + size) // _CONTENT)
     return -(-sectors * SECTOR // BLOCK) * BLOCK

@@ -1,20 +1,21 @@
-"""The bytes of one record, as LMDBStore keeps them.  Pure: values in, bytes out.
+"""The record formats of ``LMDBStore``. This module performs no I/O.
 
-Log:     a record is a block of entries with consecutive indexes, as many as one batch had, up
-         to about 64 KiB.
-         key    index of the *last* of them, 8 bytes, most significant first: keys sort like
-                indexes, and the first key at or after an index is the block that holds it
-         value  CRC-32 (4 bytes), codec tag (1), count (4), the count's lengths (4 each), then
-                the entries' bytes; numbers least significant byte first.  The CRC covers the
-                key, too, so that it also finds a record in another's place
-Journal: a record is one append to the log's end: commit index, first index, number of configuration
-         entries (8 each), their indexes, then for each block its key, length (4) and value
-Stable:  key    one byte that says whose (``u`` the user's, ``p`` the store's own), then the key
-         value  CRC-32 (4 bytes) over key and value, then the value
+A log record is a block of up to about 64 KiB of consecutive entries from one batch:
 
-Why blocks: py-lmdb gives the interpreter lock away around every single put, also inside
-putmulti, and takes up to 5 ms to get it back where another thread computes.  With a record per
-entry a batch of 100 took 380 ms beside such a thread, and a record per block takes one put.
+- The key is the index of the *last* entry, as 8 big-endian bytes. Keys therefore sort like indexes, and the
+  first key at or after an index identifies the block that contains it.
+- The value is a CRC-32 (4 bytes), a codec tag (1), the entry count (4), the length of each entry (4 each),
+  and the entries. Numbers are little-endian. The CRC also covers the key, which detects a misplaced record.
+
+A journal record is one append to the log. It contains the commit index, the first index, the number of
+configuration entries and their indexes (8 bytes each), and then the key, length (4) and value of each block.
+
+A stable record's key starts with ``u`` for a ``StableStore`` key or ``p`` for an internal one. Its value is a
+CRC-32 (4 bytes) of the key and the value, followed by the value.
+
+Entries are grouped into blocks because py-lmdb releases the GIL around every put, even within ``putmulti``,
+and reacquiring it takes up to 5 ms if another thread is CPU-bound. With one record per entry, a batch of 100
+took 380 ms under such load. A block needs a single put.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from ...errors import ConfigError, CorruptStoreError
 from ...log import EntryDecoder, Log, LogType
 
 PROTOBUF_TAG = 1
-"""Each entry's bytes are the protobuf Log message that replication sends, too."""
+"""The codec tag for entries encoded as the protobuf ``Log`` message, which replication also uses."""
 
 BLOCK_BYTES = 64 * 1024
-"""A block takes no further entry once it has this many bytes; one read checks a whole block."""
+"""The size at which a block is closed. Reading any entry verifies the checksum of its entire block."""
 
 LARGEST_INDEX = 2**64 - 1
 
-_CONFIGURATION = LogType.CONFIGURATION  # see log.COMMAND
+_CONFIGURATION = LogType.CONFIGURATION  # Cached for speed; see log.COMMAND.
 _INDEX = struct.Struct(">Q")
 _CRC = struct.Struct("<I")
 _TAG_AND_COUNT = struct.Struct("<BI")
@@ -47,7 +48,7 @@ log_key = _INDEX.pack
 
 
 class Block(NamedTuple):
-    """Entries ``first`` to ``last``, both included, whose checksum was right."""
+    """A block with a verified checksum that contains the entries from ``first`` to ``last``, inclusive."""
 
     first: int
     last: int
@@ -55,7 +56,7 @@ class Block(NamedTuple):
     value: bytes
 
     def encoded(self, first: int, last: int) -> Iterator[bytes]:
-        """The bytes of its entries ``first`` to ``last``, both included."""
+        """Yield the encoded entries from ``first`` to ``last``, inclusive."""
         begin, end = first - self.first, last - self.first + 1
         position = _BLOCK_HEADER + 4 * len(self.lengths) + sum(self.lengths[:begin])
         for length in self.lengths[begin:end]:
@@ -63,11 +64,11 @@ class Block(NamedTuple):
             position += length
 
     def log(self, index: int) -> Log:
-        """Its entry at ``index``; CorruptStoreError if there is another one in its place."""
+        """Return the entry at ``index``. Raise CorruptStoreError if it is malformed or has a different index."""
         return next(self.logs(index, index))
 
     def logs(self, first: int, last: int) -> Iterator[Log]:
-        """Its entries ``first`` to ``last``, both included; CorruptStoreError as log()."""
+        """Yield the entries from ``first`` to ``last``, inclusive. Raise CorruptStoreError as ``log`` does."""
         decode = EntryDecoder()
         for index, encoded in enumerate(self.encoded(first, last), first):
             try:
@@ -75,17 +76,17 @@ class Block(NamedTuple):
             except CorruptStoreError as error:
                 raise CorruptStoreError(f"log entry {index} cannot be decoded: {error}") from error
             if log.index != index:
-                raise CorruptStoreError(f"log entry {index} holds the bytes of entry {log.index}")
+                raise CorruptStoreError(f"log entry {index} contains the data of entry {log.index}")
             yield log
 
 
 class Batch(NamedTuple):
-    """What a batch of entries becomes.
+    """A batch of entries, encoded as blocks.
 
     Attributes:
-        items: key and value of each block, ascending.
-        runs: first and last index of every run without gaps.
-        configurations: indexes of the configuration entries.
+        items: The key and value of each block, in ascending order.
+        runs: The first and last index of each contiguous range.
+        configurations: The indexes of the configuration entries.
     """
 
     items: list[tuple[bytes, bytes]]
@@ -94,10 +95,10 @@ class Batch(NamedTuple):
 
 
 def encode_batch(logs: Sequence[Log]) -> Batch:
-    """The records of ``logs``.
+    """Encode ``logs`` as blocks.
 
     Raises:
-        ConfigError: the indexes do not ascend from 1.
+        ConfigError: The indexes do not ascend from 1.
     """
     batch = Batch([], [], [])
     block: list[bytes] = []
@@ -107,7 +108,7 @@ def encode_batch(logs: Sequence[Log]) -> Batch:
         index, encoded = log.index, log.encoded
         if index != previous + 1 or size >= BLOCK_BYTES:
             if not previous < index <= LARGEST_INDEX:
-                raise ConfigError(f"entry {index} cannot follow entry {previous}: indexes ascend from 1")
+                raise ConfigError(f"entry {index} cannot follow entry {previous}: indexes must ascend from 1")
             if block:
                 batch.items.append(encode_block(previous, block))
                 block, size = [], 0
@@ -126,7 +127,7 @@ def encode_batch(logs: Sequence[Log]) -> Batch:
 
 
 def encode_block(last: int, encoded: list[bytes]) -> tuple[bytes, bytes]:
-    """Key and value of the block of ``encoded`` entries that ends with the index ``last``."""
+    """Return the key and value of a block of ``encoded`` entries that ends at index ``last``."""
     key = log_key(last)
     count = len(encoded)
     body = b"".join(
@@ -136,13 +137,15 @@ def encode_block(last: int, encoded: list[bytes]) -> tuple[bytes, bytes]:
 
 
 def read_block(key: bytes, value: bytes) -> Block:
-    """The block in the record ``value`` that was found under ``key``.
+    """Verify and parse the block stored as ``value`` under ``key``.
 
     Raises:
-        CorruptStoreError: the record is damaged, of an unknown codec, or another block's.
+        CorruptStoreError: The record is corrupt, uses an unknown codec, or belongs to a different key.
     """
     if len(key) != _INDEX.size or len(value) < _BLOCK_HEADER:
-        raise CorruptStoreError(f"the log has a record of {len(key)} and {len(value)} bytes")
+        raise CorruptStoreError(
+            f"the log contains a malformed record with a {len(key)}-byte key and a {len(value)}-byte value"
+        )
     last = int.from_bytes(key, "big")
     if _CRC.unpack_from(value)[0] != crc32(memoryview(value)[_CRC.size :], crc32(key)):
         raise CorruptStoreError(f"the block of log entries that ends with {last} does not match its checksum")
@@ -153,12 +156,12 @@ def read_block(key: bytes, value: bytes) -> Block:
 
 
 class Append(NamedTuple):
-    """Blocks that were appended to the log's end without touching what was there.
+    """Blocks that were appended to the log without changing any existing entry.
 
     Attributes:
-        items: key and value of each, ascending, without gaps.
-        configurations: indexes of the configuration entries among them.
-        committed: the commit index that was stored with them.
+        items: The key and value of each block, ascending and without gaps.
+        configurations: The indexes of the configuration entries in these blocks.
+        committed: The commit index that was stored with them.
     """
 
     first: int
@@ -172,7 +175,7 @@ class Append(NamedTuple):
 
 
 def encode_append(append: Append) -> list[bytes]:
-    """``append`` as a record of the journal, in pieces."""
+    """Encode ``append`` as a journal record, returned as pieces to be concatenated."""
     numbers = (append.committed, append.first, len(append.configurations), *append.configurations)
     pieces = [struct.pack(f"<{len(numbers)}Q", *numbers)]
     for key, value in append.items:
@@ -181,10 +184,10 @@ def encode_append(append: Append) -> list[bytes]:
 
 
 def decode_append(record: bytes) -> Append:
-    """What encode_append() made a record of.
+    """Decode a journal record.
 
     Raises:
-        CorruptStoreError: it made no such record.
+        CorruptStoreError: The record is malformed.
     """
     try:
         committed, first, count = _THREE.unpack_from(record)
@@ -197,28 +200,28 @@ def decode_append(record: bytes) -> Append:
             at = begin + _LENGTH.unpack_from(record, at + _INDEX.size)[0]
             items.append((key, record[begin:at]))
     except struct.error as error:
-        raise CorruptStoreError(f"a record of {len(record)} bytes cannot be read: {error}") from error
+        raise CorruptStoreError(f"cannot decode a record of {len(record)} bytes: {error}") from error
     index = first
     for key, value in items:
         block = read_block(key, value)
         if block.first != index:
-            raise CorruptStoreError(f"a record holds entry {block.first} where {index} is expected")
+            raise CorruptStoreError(f"a record contains entry {block.first}, but entry {index} was expected")
         index = block.last + 1
     if not items:
-        raise CorruptStoreError("a record holds no entries")
+        raise CorruptStoreError("a record contains no entries")
     return Append(first, items, list(configurations), committed)
 
 
 def stable_record(key: bytes, value: bytes) -> bytes:
-    """The record that keeps ``value`` under the whole ``key``, its first byte included."""
+    """Encode ``value`` as a stable record. ``key`` must include its prefix byte."""
     return _CRC.pack(crc32(value, crc32(key))) + value
 
 
 def read_stable(key: bytes, record: bytes) -> bytes:
-    """The value in the record found under the whole ``key``.
+    """Verify a stable record and return its value. ``key`` must include its prefix byte.
 
     Raises:
-        CorruptStoreError: the record is damaged, or another key's.
+        CorruptStoreError: The record is corrupt, or belongs to a different key.
     """
     value = record[_CRC.size :]
     if len(record) < _CRC.size or _CRC.unpack_from(record)[0] != crc32(value, crc32(key)):
@@ -227,10 +230,10 @@ def read_stable(key: bytes, record: bytes) -> bytes:
 
 
 def pack_indexes(indexes: Sequence[int]) -> bytes:
-    """``indexes`` as eight bytes each."""
+    """Encode ``indexes`` as eight big-endian bytes each."""
     return b"".join(map(_INDEX.pack, indexes))
 
 
 def unpack_indexes(packed: bytes) -> tuple[int, ...]:
-    """What pack_indexes() packed."""
+    """Decode the output of ``pack_indexes``."""
     return tuple(index for (index,) in _INDEX.iter_unpack(packed))

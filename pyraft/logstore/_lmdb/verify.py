@@ -1,8 +1,8 @@
-"""Is an LMDB data file all there, and sound?  Asked before lmdb maps it, which believes whatever it reads.
+"""Verify an LMDB data file before it is mapped, because LMDB trusts whatever it reads.
 
-A truncated file is SIGBUS on first access, a page of zeros ends the process, an emptied file opens
-as a new database, and a wrong number of entries in a page hides the last of them without a word.
-So the two meta pages are read here, as plain bytes, and then all pages that are in use.
+Without this check, a truncated file causes SIGBUS on first access, a zeroed page aborts the process, an empty
+file opens as a new database, and a wrong entry count in a page silently hides entries. This module therefore
+reads the two meta pages, and then every page in use, with ordinary file I/O.
 
 Source: LMDB 0.9, mdb.c: MDB_page, MDB_meta, MDB_db, mdb_env_pick_meta().
 """
@@ -29,7 +29,8 @@ _P_META = 0x08
 _MAGIC = 0xBEEFC0DE
 _VERSION = 1  # LMDB 0.9, which is what lib_version=0 writes
 
-# Of lmdb's verifier: the pages that one large value has and needs, and their sum in a database and in its record.
+# Two findings of lmdb's verifier: the actual and required page counts of one large value, and the counted and
+# recorded totals of overflow pages in a database.
 _VALUE_PAGES = re.compile(r"(.+) DB: overflow page \d+ header mp_pages (\d+) != OVPAGES\(\d+\)=(\d+)")
 _ALL_PAGES = re.compile(r"(.+) DB: walked (\d+) overflow pages, record says (\d+)")
 
@@ -41,7 +42,7 @@ CORRUPT = (
     lmdb.PageNotFoundError,
     lmdb.VersionMismatchError,
 )
-"""What lmdb raises for damage, and not for a system that refuses something."""
+"""The lmdb exceptions that indicate corruption rather than an operating system error."""
 
 
 class _Meta(NamedTuple):
@@ -51,13 +52,13 @@ class _Meta(NamedTuple):
 
 
 def check_data_file(path: Path, may_mend: bool = True) -> None:
-    """Raise CorruptStoreError unless all of ``path`` is there, and its pages fit together.
+    """Raise CorruptStoreError unless the file at ``path`` is complete and its pages are consistent.
 
-    Takes about a second for 600 MB of log; 100,000 commands that came one by one take 0.4 s.
+    This takes about 1 s for 600 MB of log, or 0.4 s for 100,000 commands that were appended individually.
 
-    A file that is shorter than the newest meta page says is healthy nonetheless if nothing but free
-    pages is missing: a transaction that cuts the log may free a page that it has just taken from
-    the file's end, and LMDB does not write it.  Such a file is made as long as it should be, if we may.
+    A file that is shorter than its newest meta page claims is still intact if only free pages are missing. A
+    transaction that deletes entries may free a page that it has just allocated at the end of the file, and
+    LMDB never writes that page. Such a file is extended to its full length if ``may_repair`` is true.
     """
     size = os.stat(path).st_size
     with path.open("rb") as file:
@@ -68,33 +69,30 @@ def check_data_file(path: Path, may_mend: bool = True) -> None:
     needed = (newest.last_page + 1) * first.page_bytes
     findings = _look_at_pages(path)
     if findings and size < needed:
-        raise CorruptStoreError(
-            f"{path} has {size} bytes of the {needed} it needs: it was truncated. {REJOIN}."
-        )
+        raise CorruptStoreError(f"{path} was truncated: it has {size} bytes but needs {needed}. {REJOIN}.")
     if findings:
-        raise CorruptStoreError(f"{path} is damaged: {findings[0]}. {REJOIN}.")
+        raise CorruptStoreError(f"{path} is corrupt: {findings[0]}. {REJOIN}.")
     if size < needed and may_mend:
         os.truncate(path, needed)
 
 
 def _look_at_pages(path: Path) -> list[str]:
-    """What is wrong with the pages that are in use.  Reads the file, without mapping it."""
+    """Return the problems found in the pages that are in use. Reads the file without mapping it."""
     try:
-        # A page that is neither in use nor free is lost room, and no loss.
+        # A leaked page, which is neither in use nor free, wastes space but loses no data.
         found = [one for one in verify(str(path)) if "a leak" not in one]  # type: ignore[no-untyped-call]
     except VerifyError as error:
-        # It cannot read the files of 32-bit machines, whose pages are sound for all we know.
+        # The verifier cannot read files from 32-bit machines, so assume that those are intact.
         return [str(error)] if sys.maxsize > 2**32 else []
     return _without_spare_pages(found)
 
 
 def _without_spare_pages(findings: list[str]) -> list[str]:
-    """Leave out values with more pages than they need, if their database knows of each such page.
+    """Drop the findings about values with surplus pages, if their database accounts for every such page.
 
-    A value that is written twice in one transaction, the second time shorter, keeps the pages it had.
-    The list of free pages is written that way, whenever much was deleted.
-
-    Source: mdb.c, mdb_freelist_save() and mdb_cursor_put().
+    A value that is overwritten with a shorter one in the same transaction keeps its original pages. LMDB
+    writes its free list this way after large deletions. Source: mdb.c, mdb_freelist_save() and
+    mdb_cursor_put().
     """
     spare: Counter[str] = Counter()
     for value in filter(None, map(_VALUE_PAGES.fullmatch, findings)):
@@ -113,17 +111,17 @@ def _without_spare_pages(findings: list[str]) -> list[str]:
 
 
 def _check_pair(path: Path, even: _Meta, odd: _Meta) -> None:
-    """Refuse a pair of meta pages that LMDB never writes: it would take the older one, without a word.
+    """Reject a pair of meta pages that LMDB cannot have written, because it would silently use the older one.
 
-    Commits are numbered one after the other, and write the two pages in turn.  The file never shrinks.
+    Commits are numbered consecutively and alternate between the two pages, and the file never shrinks.
     """
     older, newer = sorted((even, odd), key=lambda meta: meta.transaction)
     fits = newer.transaction == older.transaction + 1 and odd.transaction % 2 == 1
     is_new = newer.transaction == 0
     if not (fits or is_new) or even.page_bytes != odd.page_bytes or newer.last_page < older.last_page:
         raise CorruptStoreError(
-            f"the two meta pages of {path} do not belong together (commits {even.transaction} and "
-            f"{odd.transaction}): one of them is damaged. {REJOIN}."
+            f"the two meta pages of {path} are inconsistent (commits {even.transaction} and "
+            f"{odd.transaction}), so one of them is corrupt. {REJOIN}."
         )
 
 
@@ -131,14 +129,16 @@ def _read_meta(path: Path, file: BinaryIO, offset: int) -> _Meta:
     file.seek(offset)
     page = file.read(_PAGE.size + _META.size)
     if len(page) < _PAGE.size + _META.size:
-        raise CorruptStoreError(f"{path} ends within its first two pages: it was truncated. {REJOIN}.")
+        raise CorruptStoreError(f"{path} was truncated: it ends within its first two pages. {REJOIN}.")
     flags = _PAGE.unpack_from(page)[2]
     magic, version, _, _, page_bytes, *_, last_page, transaction = _META.unpack_from(page, _PAGE.size)
     if magic != _MAGIC or version != _VERSION or not flags & _P_META:
         raise CorruptStoreError(
-            f"{path} is no LMDB 0.9 data file: the page at byte {offset} has magic {magic:#x}, "
-            f"version {version}. {REJOIN}."
+            f"{path} is not an LMDB 0.9 data file: the page at byte {offset} has magic {magic:#x}, version "
+            f"{version}. {REJOIN}."
         )
     if not 256 <= page_bytes <= 65536 or page_bytes & (page_bytes - 1):
-        raise CorruptStoreError(f"{path} claims pages of {page_bytes} bytes: it is damaged. {REJOIN}.")
+        raise CorruptStoreError(
+            f"{path} is corrupt: its page size of {page_bytes} bytes is invalid. {REJOIN}."
+        )
     return _Meta(page_bytes, last_page, transaction)

@@ -1,14 +1,11 @@
-"""A snapshot's meta.json, byte for byte as Go's encoding/json writes hashicorp/raft's fileSnapshotMeta.
+"""The directory of one snapshot: its name, its meta.json and its removal.
 
-One line, keys in the order of declaration, byte strings as base64.  Peers is there for readers
-of 2016: the voters' addresses as a msgpack array.  Version 0 has nothing else to say who is in
-the cluster.
+meta.json matches, byte for byte, how Go's encoding/json writes hashicorp/raft's fileSnapshotMeta: one line,
+with keys in declaration order and byte strings in base64. ``Peers`` holds the voters' addresses as a msgpack
+array for legacy readers, and is the only membership information in version 0.
 
-Behind all that stand keys of our own: Lineage, the checksums of the log up to there, if they are known,
-and MetaCRC, the CRC-64 of the text before it.  Go passes over keys that it does not know, and what Go
-wrote is read without.
-
-The folder of one snapshot: its name, what meta.json says in it, and how it goes.
+pyraft appends two keys: ``Lineage``, the checksums of the log up to the snapshot if they are known, and
+``MetaCRC``, the CRC-64 of the preceding text. Go ignores unknown keys, and pyraft accepts files without them.
 """
 
 from __future__ import annotations
@@ -30,7 +27,7 @@ from .._crc64 import crc64
 from ..base import SnapshotMeta
 
 LARGEST_META_BYTES = 64 << 20
-"""Of a cluster of a million servers; whatever is larger is no meta.json."""
+"""The size limit for meta.json, which is enough for a cluster of a million servers."""
 
 _LINEAGE = "Lineage"
 _OWN_CRC = "MetaCRC"
@@ -39,8 +36,7 @@ _BEFORE_OWN_CRC = f',"{_OWN_CRC}":"'.encode()
 _LARGEST_UINT64 = (1 << 64) - 1
 _LARGEST_INT64 = (1 << 63) - 1
 
-# What Go escapes in a string and Python does not: the first three because of HTML, the last two
-# because of JavaScript.
+# Characters that Go escapes in a string and Python does not: three for HTML and two for JavaScript.
 _GO_ESCAPES = str.maketrans({character: f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"})
 
 META = "meta.json"
@@ -48,15 +44,15 @@ STATE = "state.bin"
 UNFINISHED = ".tmp"
 
 REMEDY = (
-    "An older snapshot is used if the log still reaches back to it. Otherwise bring the folder back from a "
-    f"backup. {REJOIN}"
+    "The server uses an older snapshot if the log still extends back to it. Otherwise, restore the "
+    f"snapshot directory from a backup. {REJOIN}"
 )
 
 ID = re.compile(r"[0-9]{1,20}-[0-9]{1,20}-[0-9]{1,20}", re.ASCII)
 
 
 def encode_meta(meta: SnapshotMeta, crc: int) -> bytes:
-    """meta.json for ``meta`` and the CRC-64 of its state."""
+    """Return the contents of meta.json for ``meta``, given the CRC-64 of the snapshot's data."""
     servers = [
         {"Suffrage": int(server.suffrage), "ID": server.id, "Address": server.address}
         for server in meta.configuration.servers
@@ -80,10 +76,10 @@ def encode_meta(meta: SnapshotMeta, crc: int) -> bytes:
 
 
 def decode_meta(data: bytes) -> tuple[SnapshotMeta, int]:
-    """What ``data`` says: the snapshot's meta and the CRC-64 of its state.
+    """Parse meta.json, and return the metadata and the CRC-64 of the snapshot's data.
 
     Raises:
-        ValueError: it is no meta.json of version 0 or 1; the text says why.
+        ValueError: ``data`` is not a valid meta.json of version 0 or 1.
     """
     try:
         fields = json.loads(data.decode())
@@ -98,7 +94,7 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, int]:
         raise ValueError(f"CRC has {len(crc)} bytes instead of 8")
     if version == 0:
         if "Configuration" in fields:
-            raise ValueError("it has a Configuration, and no Version or version 0")
+            raise ValueError("it has a Configuration, but Version is missing or 0")
         configuration, configuration_index = _decode_peers(_bytes(fields, "Peers")), index
     else:
         configuration = _configuration(_field(fields, "Configuration", dict))
@@ -115,7 +111,7 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, int]:
         lineage=_bytes(fields, _LINEAGE) if _LINEAGE in fields else b"",
     )
     if not meta.id.startswith(f"{meta.term}-{meta.index}-"):
-        raise ValueError(f"ID is {meta.id!r}, and Term and Index are {meta.term} and {meta.index}")
+        raise ValueError(f"ID {meta.id!r} does not match Term {meta.term} and Index {meta.index}")
     return meta, int.from_bytes(crc, "big")
 
 
@@ -123,8 +119,8 @@ def _check_own_crc(data: bytes, fields: Any) -> None:
     before, _, _ = data.rpartition(_BEFORE_OWN_CRC)
     if _field(fields, _OWN_CRC, str) != _base64_of_crc(before):
         raise ValueError(
-            f"its text is not the one that its checksum, {_OWN_CRC}, was made of. If it was changed by hand "
-            f"and is to count, take that key out"
+            f"its contents do not match the checksum in {_OWN_CRC}. If the file was edited on purpose, "
+            "remove that key"
         )
 
 
@@ -150,7 +146,7 @@ def _configuration(fields: Any) -> Configuration:
 
 
 def _encode_peers(configuration: Configuration) -> bytes:
-    import msgpack  # here, so that `import pyraft` stays light
+    import msgpack  # Imported here to keep `import pyraft` fast.
 
     addresses = [server.address.encode() for server in configuration.voters]
     packed: bytes = msgpack.packb(addresses or None, use_bin_type=False)
@@ -158,16 +154,17 @@ def _encode_peers(configuration: Configuration) -> bytes:
 
 
 def _check_peers(data: bytes, configuration: Configuration) -> None:
-    """What is said twice must agree, because nothing else would tell that a bit was flipped there.
+    """Check that ``Peers`` agrees with ``Configuration``. In a file without MetaCRC, nothing else detects a
+    bit flip.
 
-    Only how many vote: Go's transports may write other addresses into Peers.
+    Only the number of voters is compared, because Go's transports may write different addresses to ``Peers``.
     """
     ids = [server.id for server in configuration.servers]
     if len(set(ids)) < len(ids):
-        raise ValueError(f"Configuration names a server twice: {', '.join(ids)}")
+        raise ValueError(f"Configuration lists a server twice: {', '.join(ids)}")
     count = len(_decode_peers(data).servers)
     if count != len(configuration.voters):
-        raise ValueError(f"Peers names {count} voters, and Configuration {len(configuration.voters)}")
+        raise ValueError(f"Peers lists {count} voters, but Configuration lists {len(configuration.voters)}")
 
 
 def _decode_peers(data: bytes) -> Configuration:
@@ -177,13 +174,13 @@ def _decode_peers(data: bytes) -> Configuration:
         addresses: Any = msgpack.unpackb(data, raw=True)
         texts = [address.decode() for address in addresses or ()]
     except (ValueError, TypeError, AttributeError, msgpack.UnpackException) as error:
-        raise ValueError(f"Peers cannot be read: {error!r}") from error
+        raise ValueError(f"cannot decode Peers: {error!r}") from error
     return Configuration(tuple(Server(text, text) for text in texts))
 
 
 def _mapping(fields: Any) -> dict[str, Any]:
     if not isinstance(fields, dict):
-        raise ValueError(f"an object is expected and not {str(fields)[:40]!r}")
+        raise ValueError(f"expected an object, got {str(fields)[:40]!r}")
     return fields
 
 
@@ -192,15 +189,15 @@ def _field(fields: Any, key: str, kind: type) -> Any:
         value = _mapping(fields)[key]
     except KeyError:
         raise ValueError(f"{key} is missing") from None
-    if type(value) is not kind:  # by type(), because True is an int, too
-        raise ValueError(f"{key} is {str(value)[:40]!r}, which is no {kind.__name__}")
+    if type(value) is not kind:  # Not isinstance(), which would accept a bool as an int.
+        raise ValueError(f"{key} must be of type {kind.__name__}, got {str(value)[:40]!r}")
     return value
 
 
 def _number(fields: Any, key: str, largest: int = _LARGEST_UINT64) -> int:
     value: int = _field(fields, key, int)
     if not 0 <= value <= largest:
-        raise ValueError(f"{key} is {str(value)[:40]}, which is not between 0 and {largest}")
+        raise ValueError(f"{key} must be between 0 and {largest}, got {str(value)[:40]}")
     return value
 
 
@@ -213,27 +210,29 @@ def _base64(data: bytes) -> str:
 
 
 class Stored(NamedTuple):
-    """What meta.json says."""
+    """The contents of meta.json: the metadata and the CRC-64 of the snapshot's data."""
 
     meta: SnapshotMeta
     crc: int
 
     @property
     def age(self) -> tuple[int, int, str]:
-        """The larger, the newer; ids of one position are compared as text by hashicorp/raft, so here, too."""
+        """A key that sorts from oldest to newest. As in hashicorp/raft, ties are broken by comparing IDs as
+        strings.
+        """
         return self.meta.term, self.meta.index, self.meta.id
 
 
 def age_of(id: str) -> tuple[int, int, str]:
-    """As ``Stored.age``, by the folder's name alone."""
+    """Return the sort key of a snapshot from its directory name alone."""
     term, index, _ = id.split("-")
     return int(term), int(index), id
 
 
 def later_than(taken: Sequence[str], now: int) -> int:
-    """``now``, or a number that is larger than each of ``taken`` where the clock was set back.
+    """Return ``now``, or a higher timestamp than all those in ``taken`` if the clock was set back.
 
-    Larger as text, too: a clock that began at 1970 gives fewer digits.
+    The result also sorts last as a string, even if a clock that was reset to 1970 yields fewer digits.
     """
     width = max(map(len, [str(now), *taken]))
     latest = max((int(digits.ljust(width, "0")) for digits in taken), default=-1)
@@ -241,22 +240,22 @@ def later_than(taken: Sequence[str], now: int) -> int:
 
 
 def unfinished(folder: Path) -> Path:
-    """Where that folder is until it is whole, and while it goes."""
+    """Return the temporary path that a snapshot has while it is being written or deleted."""
     return folder.with_name(folder.name + UNFINISHED)
 
 
 def folders_in(home: Path) -> Sequence[str]:
-    """The names of all folders, ascending."""
+    """Return the sorted names of the subdirectories of ``home``."""
     with os.scandir(home) as entries:
         return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
 
 
 def read_meta(folder: Path) -> Stored:
-    """What the folder's meta.json says.
+    """Read and validate the meta.json in ``folder``.
 
     Raises:
-        FileNotFoundError: there is no such folder.
-        CorruptStoreError: meta.json is missing, damaged, or another folder's.
+        FileNotFoundError: The directory does not exist.
+        CorruptStoreError: meta.json is missing or corrupt, or belongs to another snapshot.
     """
     path = folder / META
     with open_file(path) as file, disk_errors(f"cannot read {path}"):
@@ -264,17 +263,22 @@ def read_meta(folder: Path) -> Stored:
         data = file.readall() if size <= LARGEST_META_BYTES else b""
     try:
         if size > LARGEST_META_BYTES:
-            raise ValueError(f"it has {size} bytes")
+            raise ValueError(f"it is too large ({size} bytes)")
         meta, crc = decode_meta(data)
         if meta.id != folder.name:
-            raise ValueError(f"it belongs to a folder named {meta.id!r}")
+            raise ValueError(f"it belongs to the snapshot {meta.id!r}")
     except ValueError as error:
-        raise CorruptStoreError(f"{path} is damaged: {error}. {REMEDY}.") from error
+        raise CorruptStoreError(f"{path} is corrupt: {error}. {REMEDY}.") from error
     return Stored(meta, crc)
 
 
 def open_file(path: Path) -> FileIO:
-    """Open a file of a snapshot's folder; FileNotFoundError means that the folder is not there."""
+    """Open a file in a snapshot's directory.
+
+    Raises:
+        FileNotFoundError: The directory does not exist.
+        CorruptStoreError: The directory exists, but the file does not.
+    """
     with disk_errors(f"cannot open {path}"):
         try:
             return FileIO(path)
@@ -286,11 +290,13 @@ def open_file(path: Path) -> FileIO:
 
 
 def drop(folder: Path) -> None:
-    """Remove a complete snapshot, so that no crash leaves half of it under its name."""
+    """Delete a complete snapshot. It is renamed first, so that a crash cannot leave a partial one under its
+    name.
+    """
     aside = unfinished(folder)
     try:
         os.rename(folder, aside)
     except FileNotFoundError:
-        return  # another thread was faster
+        return  # Another thread deleted it first.
     sync_directory(folder.parent)
     shutil.rmtree(aside)

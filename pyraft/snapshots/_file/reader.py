@@ -1,8 +1,8 @@
-"""Reading a snapshot's state, and never ending well on bytes that were not written.
+"""Read the data of a snapshot, and never reach the end of a corrupt file without an error.
 
-A snapshot is checked as a whole before its first byte is given out, because a state machine
-cannot take back what it has restored.  And it is checked once more while it is read: a disk may
-return other bytes the second time.
+A snapshot is verified in full before its first byte is returned, because a state machine cannot undo a
+restore. It is verified again while it is read, because a failing disk may return different bytes the second
+time.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
 PIECE_BYTES = 512 * 1024
-"""How much is read, checked or written at once."""
+"""The chunk size for reading, verifying and writing."""
 
 
 class Expected:
-    """What a state file has to be: its size and its CRC-64."""
+    """The expected size and CRC-64 of a state file."""
 
     def __init__(self, path: str, size: int, crc: int, remedy: str) -> None:
         self.path = path
@@ -32,10 +32,11 @@ class Expected:
         self._remedy = remedy
 
     def start(self) -> Callable[[bytes], None]:
-        """A function that takes the file piece by piece, b"" at its end, and raises CorruptStoreError.
+        """Return a function that verifies the file chunk by chunk. Pass it empty bytes at the end of the
+        file.
 
-        What it raises for comes before the last byte is taken: the piece that completes a wrong
-        file is refused.
+        The function raises CorruptStoreError for the chunk that completes a corrupt file, so the caller never
+        passes on the last bytes of one.
         """
         seen = crc = 0
 
@@ -43,7 +44,7 @@ class Expected:
             nonlocal seen, crc
             seen += len(piece)
             if seen > self._size:
-                raise self._damaged(f"it goes on after the {self._size} bytes that were written")
+                raise self._damaged(f"it is longer than the {self._size} bytes that were written")
             if not piece and seen < self._size:
                 raise self._damaged(f"it ends after {seen} of {self._size} bytes")
             crc = crc64(piece, crc)
@@ -53,17 +54,17 @@ class Expected:
         return take
 
     def _damaged(self, finding: str) -> CorruptStoreError:
-        return CorruptStoreError(f"{self.path} is damaged: {finding}. {self._remedy}.")
+        return CorruptStoreError(f"{self.path} is corrupt: {finding}. {self._remedy}.")
 
 
 def check(file: io.FileIO, expected: Expected) -> None:
-    """Read ``file`` from its beginning to its end, and go back to the beginning.
+    """Verify all of ``file``, and rewind it.
 
-    Costs one pass over the file, one piece in memory at a time: a second for 3 GB that are in
-    the page cache, and for 200 MB where there is no liblzma; otherwise what the disk takes.
+    This makes one pass over the file, one chunk at a time. From the page cache it verifies 3 GB per second,
+    or 200 MB per second without liblzma.
 
     Raises:
-        CorruptStoreError: it is not as expected.
+        CorruptStoreError: The size or the checksum is wrong.
     """
     take = expected.start()
     while piece := file.read(PIECE_BYTES):
@@ -73,9 +74,9 @@ def check(file: io.FileIO, expected: Expected) -> None:
 
 
 def open_checked(file: io.FileIO, expected: Expected) -> BinaryIO:
-    """A reader of ``file`` that checks as it reads; it closes ``file``.
+    """Return a sequential stream that verifies ``file`` as it is read. Closing the stream closes ``file``.
 
-    Sequential only.  Instead of the last bytes of a damaged file, read() raises CorruptStoreError.
+    The stream raises CorruptStoreError instead of returning the last bytes of a corrupt file.
     """
     return io.BufferedReader(_CheckedFile(file, expected), PIECE_BYTES)
 
@@ -105,6 +106,6 @@ class _CheckedFile(io.RawIOBase):
     def _next(self, size: int) -> bytes:
         with disk_errors(f"cannot read {self._path}"):
             piece = self._file.read(size) or b""
-        if size:  # otherwise nothing says that the file ends here
+        if size:  # An empty read of size 0 does not mean the end of the file.
             self._take(piece)
         return piece

@@ -1,4 +1,4 @@
-"""A snapshot on its way to the disk: whole under its name, or gone."""
+"""The sink of ``FileSnapshotStore``. A snapshot either appears complete under its final name or is removed."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from .reader import PIECE_BYTES, Expected, open_checked
 
 
 class SinksStore(Protocol):
-    """What a sink needs of the store that has begun it."""
+    """The methods that a sink needs from the store that created it."""
 
     def check_process(self) -> None:
         """Raise ForkedProcessError in a forked child."""
 
     @property
     def is_foreign_process(self) -> bool:
-        """True in a forked child, which must leave the files alone."""
+        """Whether this process is a forked child, which must not modify the files."""
 
     def reap(self) -> None:
-        """Drop the snapshots for which the new one takes the place."""
+        """Delete the snapshots that the new one supersedes."""
 
 
 class FileSink(SnapshotSink):
-    """A snapshot on its way to the disk.  One thread at a time."""
+    """A snapshot that is being written to disk. Use it from one thread at a time."""
 
     def __init__(self, store: SinksStore, folder: Path, meta: SnapshotMeta) -> None:
         self._store = store
@@ -45,9 +45,9 @@ class FileSink(SnapshotSink):
         self._crc = 0
         self._renamed = False
         self._closed = False
-        self._ended: RaftError | None = None  # why nothing can be written any more
+        self._ended: RaftError | None = None  # The reason why the sink no longer accepts writes.
         self._fd: int | None = None
-        with self._giving_up_on_errors("begin"):
+        with self._giving_up_on_errors("create"):
             self._fd = _create(self._unfinished / STATE)
 
     @property
@@ -103,15 +103,17 @@ class FileSink(SnapshotSink):
         try:
             sync_directory(self._folder.parent)
         except OSError as error:
-            # Never StoreFullError: that it is not there is what nobody knows any more.
+            # Never raise StoreFullError here: it promises that the snapshot is gone, which is unknown after
+            # the rename.
             raise StorageError(
-                f"cannot complete the snapshot {self._folder}: {error}. It may or may not be there at the next start"
+                f"cannot complete the snapshot {self._folder}: {error}. It may or may not exist after a "
+                "restart"
             ) from error
 
     def cancel(self) -> None:
         if self._closed or self._ended is not None or self._store.is_foreign_process:
             return
-        self._give_up(RaftError(f"the snapshot {self.id} was cancelled: begin another one"))
+        self._give_up(RaftError(f"the snapshot {self.id} was canceled. Create a new one"))
 
     def __del__(self) -> None:
         with suppress(OSError, AttributeError):
@@ -120,7 +122,7 @@ class FileSink(SnapshotSink):
     def _check_open(self) -> None:
         self._store.check_process()
         if self._closed:
-            raise RaftError(f"the snapshot {self.id} is closed: it cannot be written to any more")
+            raise RaftError(f"the snapshot {self.id} is closed and cannot be written to")
         if self._ended is not None:
             raise type(self._ended)(str(self._ended)) from self._ended
 
@@ -139,7 +141,7 @@ class FileSink(SnapshotSink):
                 yield
             except OSError as error:
                 raise _disk_error(f"cannot {what} the snapshot {self._folder}", error) from error
-        except BaseException as error:  # an interrupt, too, may have left half a piece in the file
+        except BaseException as error:  # Even an interrupt may leave a partial chunk in the file.
             if not isinstance(error, RaftError):
                 self._give_up(StorageError(f"the snapshot {self.id} was not completed: {error!r}"))
             else:
@@ -147,12 +149,12 @@ class FileSink(SnapshotSink):
             raise
 
     def _give_up(self, error: RaftError) -> None:
-        """Leave nothing behind, and above all no room taken on a full disk."""
+        """Abort the snapshot and delete its files, so that they do not take up space on a full disk."""
         self._ended = error
         self._buffer.clear()
         with suppress(OSError):
             self._close_file()
-        if self._renamed:  # but perhaps not durably
+        if self._renamed:  # The rename may not be durable.
             with suppress(OSError):
                 os.rename(self._folder, self._unfinished)
         shutil.rmtree(self._unfinished, ignore_errors=True)
@@ -184,8 +186,8 @@ def _write_new(path: Path, content: bytes) -> None:
 
 def _disk_error(failed: str, error: OSError) -> StorageError:
     if error.errno in DISK_FULL:
-        return StoreFullError(f"{failed}: {error}. Nothing of it is kept: make room on the disk")
+        return StoreFullError(f"{failed}: {error}. The partial snapshot was discarded. Free up disk space")
     return StorageError(
-        f"{failed}: {error}. Nothing of it is kept. If the disk is failing, which the kernel's log "
-        f"would say, move this server to another one"
+        f"{failed}: {error}. The partial snapshot was discarded. Check the kernel log, and if the disk is "
+        "failing, move this server to another disk"
     )
