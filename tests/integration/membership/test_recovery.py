@@ -188,7 +188,7 @@ def test_the_stores_of_a_running_server_are_refused_and_it_goes_on():
         cluster.start().write(2)
         member = cluster.members["n1"]
 
-        with pytest.raises(ConfigError, match="in use by the running server n1: shut it down first"):
+        with pytest.raises(ConfigError, match="in use by the running server n1. Shut that server down first"):
             recover(member, Configuration.of_voters({"n1": member.address}))
 
         cluster.write(1)
@@ -241,7 +241,7 @@ def test_the_stores_of_another_server_are_refused_by_name(tmp_path):
             lambda: bootstrap_cluster(settings, *parts, members),
             lambda: Raft(settings, Recorder(), *parts),
         ):
-            with pytest.raises(ConfigError, match="belongs to the server 'n1', and local_id='n2'"):
+            with pytest.raises(ConfigError, match="belongs to the server 'n1', but local_id='n2'"):
                 begin()
 
 

@@ -104,7 +104,7 @@ def test_a_damaged_backup_is_refused_before_anything_happens(alone, make):
 @pytest.mark.parametrize("name", ["missing", "."])
 def test_a_path_that_is_no_file_is_said_so(alone, tmp_path, name):
     raft = alone.leader().raft
-    with pytest.raises(ConfigError, match="cannot be opened"):
+    with pytest.raises(ConfigError, match="cannot open the backup"):
         raft.restore(tmp_path / name).result(PATIENCE)
     for nonsense in (None, 5, object()):
         with pytest.raises(ConfigError):

@@ -703,5 +703,5 @@ def test_a_snapshot_that_came_twice_can_be_opened_when_the_second_has_taken_its_
             assert reader.read() == state
         with snapshots.create(1, meta.index + 1, meta.term, meta.configuration, 1, transport) as sink:
             sink.write(b"later")
-        with pytest.raises(RaftError, match="no longer"):
+        with pytest.raises(RaftError, match="may have been replaced by a newer one"):
             taken.open()

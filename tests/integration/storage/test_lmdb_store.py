@@ -183,7 +183,7 @@ def test_a_vote_that_a_damaged_page_hides_is_missed(filled):
             struct.pack_into("<H", data, page + 16 + 2 * at, pointers[at - 1 if at else 1])
     (filled / "data.mdb").write_bytes(data)
 
-    with pytest.raises(CorruptStoreError, match="is damaged"):
+    with pytest.raises(CorruptStoreError, match="is corrupt"):
         LMDBStore(filled)
 
 
@@ -202,7 +202,7 @@ def test_a_record_in_another_ones_place_is_found(filled):
 
 def test_a_right_checksum_over_another_entry_is_found():
     key, value = records.encode_block(7, [Log(8, 1).encoded])
-    with pytest.raises(CorruptStoreError, match="7 holds the bytes of entry 8"):
+    with pytest.raises(CorruptStoreError, match="7 contains the data of entry 8"):
         records.read_block(key, value).log(7)
 
 
@@ -245,7 +245,7 @@ def test_the_newer_meta_page_decides_how_long_the_file_must_be(path, small_commi
     os.truncate(path / "data.mdb", 400_000)
 
     with pytest.raises(CorruptStoreError, match="truncated"):
-        lmdb_file.check_data_file(path / "data.mdb")
+        verify.check_data_file(path / "data.mdb")
 
 
 def test_a_file_that_lacks_nothing_but_free_pages_is_healthy(path, monkeypatch):
@@ -289,8 +289,8 @@ def test_a_free_list_that_keeps_pages_it_no_longer_needs_is_healthy(path):
     store.close()
     file = path / "data.mdb"
     findings = verify(str(file))
-    # The wording is no promise.  If it has changed, lmdb_file.py would refuse healthy files.
-    patterns = lmdb_file._VALUE_PAGES, lmdb_file._ALL_PAGES
+    # The wording is no promise.  If it has changed, verify.py would refuse healthy files.
+    patterns = verify._VALUE_PAGES, lmdb_file._ALL_PAGES
     assert [sum(bool(one.fullmatch(found)) for found in findings) for one in patterns] == [1, 1]
     (finding,) = [one for one in findings if "OVPAGES" in one]
 
@@ -302,7 +302,7 @@ def test_a_free_list_that_keeps_pages_it_no_longer_needs_is_healthy(path):
     with file.open("r+b") as content:
         content.seek(page * 4096 + 12)  # how many pages it has
         content.write(struct.pack("=I", 3))
-    with pytest.raises(CorruptStoreError, match="is damaged"):
+    with pytest.raises(CorruptStoreError, match="is corrupt"):
         LMDBStore(path)
 
 
@@ -326,12 +326,12 @@ def test_a_page_that_is_neither_used_nor_free_is_no_damage(path):
     (leak,) = verify(str(file))
 
     assert "a leak" in leak
-    assert lmdb_file._look_at_pages(file) == []
+    assert verify._look_at_pages(file) == []
 
 
 OPEN_DAMAGED = """
 import pathlib
-from pyraft.logstore._parts import lmdb_file
+from pyraft.logstore._lmdb import verify
 home = pathlib.Path(sys.argv[1])
 healthy = (home / "data.mdb").read_bytes()
 for page in range(2, len(healthy) // 4096):
@@ -344,7 +344,7 @@ for page in range(2, len(healthy) // 4096):
     try:
         store = LMDBStore(home)
     except CorruptStoreError as error:
-        assert "is damaged: " in str(error) and "move its data directory away" in str(error), error
+        assert "is corrupt: " in str(error) and "move its data directory away" in str(error), error
         print("refused")
         continue
     assert store.last_index() == 500 == len(store.get_logs(1, 500, 1 << 30)), page
@@ -378,7 +378,7 @@ def test_a_damaged_meta_page_is_refused(filled, page):
     with (filled / "data.mdb").open("r+b") as file:
         file.seek(page * 4096)
         file.write(bytes(4096))
-    with pytest.raises(CorruptStoreError, match="no LMDB 0.9 data file"):
+    with pytest.raises(CorruptStoreError, match="not an LMDB 0.9 data file"):
         LMDBStore(filled)
 
 
@@ -435,7 +435,7 @@ def test_a_crash_at_any_step_of_making_it_leaves_a_directory_that_opens(path, ca
     # os._exit at the n-th call, for every n that there is.
     program = """
 import lmdb
-from pyraft.logstore._parts import directory
+from pyraft.logstore._lmdb import directory
 call, die_at = sys.argv[2], int(sys.argv[3])
 calls = 0
 def dying(original):
@@ -516,7 +516,7 @@ def test_a_path_that_is_a_file_is_a_storage_error(tmp_path):
 
 @pytest.mark.parametrize("sizes", [{"map_size": 1}, {"max_map_size": 100}])
 def test_a_map_too_small_for_anything_is_refused(path, sizes):
-    with pytest.raises(ConfigError, match=f"{next(iter(sizes))}=.*at least 65536"):
+    with pytest.raises(ConfigError, match=f"{next(iter(sizes))} must be at least 65536"):
         LMDBStore(path, **sizes)
     with pytest.raises(ConfigError):
         LMDBStore(path, max_map_size=0)
@@ -550,7 +550,7 @@ def test_a_lock_file_that_somebody_removed_lets_nobody_in(path):
     with pytest.raises(StorageError, match=r"in use by a process whose pyraft\.lock was removed"):
         LMDBStore(path)
 
-    assert "in use by a process whose pyraft.lock was removed: close the store there first" in out
+    assert "in use by a process whose pyraft.lock was removed: close that store first" in out
     store.store_logs(entries(4, 4))
     store.close()
     store = LMDBStore(path)
@@ -732,7 +732,7 @@ except StoreFullError as error:
     print("full", error.__cause__ is not None)
 print(store.last_index() == index - 1, store.get_log(index - 1).data == b"x" * 50_000)
 try: store.set(b"k", b"v")
-except StorageError as error: print("restart" in str(error))
+except StorageError as error: print("Restart the server" in str(error))
 store.close()
 store = LMDBStore(sys.argv[1])
 print(store.last_index() == index - 1)
@@ -796,7 +796,7 @@ def test_a_failed_commit_latches_the_store_until_it_is_reopened(path, monkeypatc
         lambda: store.delete_range(1, 1),
         lambda: store.set(b"k", b"after"),
     ):
-        with pytest.raises(StorageError, match="failed earlier.*restart the server"):
+        with pytest.raises(StorageError, match="an earlier write to .* failed.*Restart the server"):
             write()
     assert store.last_index() == 3
     assert store.get_logs(1, 3, 1 << 20) == entries(1, 3)
@@ -851,7 +851,7 @@ def test_a_signal_between_commit_and_publishing_latches_too(path, monkeypatch):
         store.store_logs(entries(1, 3, size=30_000))
     monkeypatch.undo()
 
-    with pytest.raises(StorageError, match="failed earlier"):
+    with pytest.raises(StorageError, match="an earlier write to .* failed"):
         store.store_logs(entries(1, 1))
     store.close()
     store = LMDBStore(path)
@@ -1171,7 +1171,7 @@ def test_a_reader_is_told_when_what_the_disk_holds_is_open(path, monkeypatch):
         store.delete_range(5, 5)
     monkeypatch.undo()
 
-    with pytest.raises(StorageError, match="failed earlier.*restart the server"):
+    with pytest.raises(StorageError, match="an earlier write to .* failed.*Restart the server"):
         store.get_logs(1, 5, 1 << 20)
     store.close()
 
@@ -1231,7 +1231,7 @@ def test_a_write_to_the_journal_that_fails_latches_the_store(path, monkeypatch, 
     assert kind is KeyboardInterrupt or "pyraft.journal" in str(raised.value)
     assert store.last_index() == 3
     for write in (lambda: store.store_logs(entries(4, 4)), lambda: store.set(b"k", b"v")):
-        with pytest.raises(StorageError, match="failed earlier.*restart the server"):
+        with pytest.raises(StorageError, match="an earlier write to .* failed.*Restart the server"):
             write()
     assert store.get_logs(1, 3, 1 << 20) == entries(1, 3)
     store.close()
@@ -1253,7 +1253,7 @@ def test_a_signal_after_the_journals_write_latches_too(path, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         store.store_logs(entries(1, 3))
     monkeypatch.undo()
-    with pytest.raises(StorageError, match="failed earlier"):
+    with pytest.raises(StorageError, match="an earlier write to .* failed"):
         store.store_logs(entries(1, 1))
     store.close()
     store = LMDBStore(path)
@@ -1302,7 +1302,7 @@ def test_a_tail_that_the_database_cannot_take_stays_in_the_journal(path, monkeyp
     [
         (lambda path: (path / "pyraft.journal").unlink(), "missing"),
         (lambda path: os.truncate(path / "pyraft.journal", 8192), "8192 bytes"),
-        (lambda path: flip_a_bit(path / "pyraft.journal", b"entry 2 "), "neither that of record 0 nor"),
+        (lambda path: flip_a_bit(path / "pyraft.journal", b"entry 2 "), "neither to record 0 nor"),
     ],
     ids=["missing", "cut off", "flipped"],
 )
@@ -1314,7 +1314,7 @@ def test_a_damaged_journal_is_refused(path, tmp_path, damage, finding):
     damage(killed)
     for _ in range(2):
         with pytest.raises(
-            CorruptStoreError, match=rf"pyraft\.journal is damaged: .*{finding}.*move its data directory away"
+            CorruptStoreError, match=rf"pyraft\.journal is corrupt: .*{finding}.*move its data directory away"
         ):
             LMDBStore(killed)
 
@@ -1362,7 +1362,7 @@ def test_files_of_another_server_are_refused(tmp_path):
     for name in ("data.mdb", "pyraft.journal"):
         shutil.copy(tmp_path / "n2" / name, tmp_path / "n1" / name)
 
-    with pytest.raises(CorruptStoreError, match="files of two servers had been mixed"):
+    with pytest.raises(CorruptStoreError, match="files from two servers may have been mixed"):
         LMDBStore(tmp_path / "n1", server_id="n1")
 
 
@@ -1377,7 +1377,7 @@ def test_a_journal_that_goes_on_elsewhere_is_refused(path, tmp_path):
         txn.put(key, value, db=env.open_db(b"logs", txn))
     env.close()
 
-    with pytest.raises(CorruptStoreError, match="goes on with entry 1 after entry 7"):
+    with pytest.raises(CorruptStoreError, match="continues with entry 1 after entry 7"):
         LMDBStore(killed)
 
 
@@ -1396,7 +1396,7 @@ def test_a_database_that_has_forgotten_its_journal_is_refused(filled):
     identity = (filled / "pyraft.identity").read_bytes()
     without_journal(filled)
     (filled / "pyraft.identity").write_bytes(identity)
-    with pytest.raises(CorruptStoreError, match="does not know its journal"):
+    with pytest.raises(CorruptStoreError, match="has no record of its journal"):
         LMDBStore(filled)
 
 
@@ -1471,7 +1471,7 @@ def test_a_journal_alone_is_never_an_empty_store(filled):
     (filled / "pyraft.identity").unlink()
     for _ in range(2):
         with pytest.raises(
-            CorruptStoreError, match=r"pyraft\.journal is there, but pyraft\.identity is missing"
+            CorruptStoreError, match=r"pyraft\.journal exists, but pyraft\.identity is missing"
         ):
             LMDBStore(filled)
 
@@ -1486,7 +1486,7 @@ def test_a_marker_that_a_crash_left_is_taken_away(filled):
 def test_a_crash_while_the_journal_is_added_leaves_a_store_that_opens(filled, tmp_path, call):
     without_journal(filled)
     program = """
-from pyraft.logstore._parts import directory
+from pyraft.logstore._lmdb import directory
 die_at, calls = int(sys.argv[2]), 0
 def dying(original):
     def wrapper(*args):
@@ -1515,11 +1515,11 @@ LMDBStore(sys.argv[1]).close()
 @pytest.mark.parametrize(
     ("record", "finding"),
     [
-        (b"short", "cannot be read"),
+        (b"short", "cannot decode a record"),
         (b"".join(records.encode_append(records.Append(1, [], [], 0))), "no entries"),
         (
             b"".join(records.encode_append(records.Append(1, [records.encode_block(9, [b"x"])], [], 0))),
-            "entry 9 where 1 is expected",
+            "entry 9, but entry 1 was expected",
         ),
     ],
     ids=["short", "empty", "with a gap"],

@@ -61,7 +61,7 @@ def test_a_server_alone_stops_and_says_that_its_directory_is_gone(tmp_path):
         assert server.wait_stopped(PATIENCE)
 
         assert isinstance(server.failure, StorageError)
-        assert f"{tmp_path / 'n1'} is gone" in str(server.failure)
+        assert f"{tmp_path / 'n1'} was deleted or moved" in str(server.failure)
 
 
 def test_a_follower_and_a_leader_stop_and_the_others_go_on(tmp_path):
@@ -74,7 +74,7 @@ def test_a_follower_and_a_leader_stop_and_the_others_go_on(tmp_path):
         replace(tmp_path / follower)
         move(tmp_path / leader)
 
-        for id, finding in ((follower, "was replaced"), (leader, "is gone")):
+        for id, finding in ((follower, "was replaced"), (leader, "was deleted or moved")):
             assert servers[id].wait_stopped(PATIENCE)
             assert finding in str(servers[id].failure)
         assert all(servers[id].failure is None for id in others)

@@ -51,10 +51,10 @@ def a_file_in_its_place(path):
 
 
 FATES = {
-    deleted: "n1 is gone: it was deleted or moved away",
-    moved_away: "n1 is gone: it was deleted or moved away",
-    a_file_in_its_place: "is gone",
-    without_its_journal: "pyraft.journal is gone",
+    deleted: "n1 was deleted or moved while this server was running",
+    moved_away: "n1 was deleted or moved while this server was running",
+    a_file_in_its_place: "was deleted or moved",
+    without_its_journal: "pyraft.journal was deleted or moved",
     replaced_by_a_copy: "data.mdb was replaced while this server was running",
 }
 
@@ -137,5 +137,5 @@ def test_a_directory_that_may_not_be_looked_at_is_not_gone(store, monkeypatch):
 def test_a_cache_in_front_of_the_store_passes_the_question_on(path, store):
     deleted(path)
 
-    with pytest.raises(StorageError, match="is gone"):
+    with pytest.raises(StorageError, match="was deleted or moved"):
         LogCache(8, store).check_files()

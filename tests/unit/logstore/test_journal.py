@@ -228,7 +228,7 @@ def test_a_sector_of_the_last_record_that_is_neither_it_nor_what_was_before_is_d
         content[begin + 100 : begin + 200] = bytes(100)
     path.write_bytes(content)
     with pytest.raises(
-        JournalDamage, match=f"sector {8 + sector} is neither that of record 0 nor an older one"
+        JournalDamage, match=f"sector {8 + sector} belongs neither to record 0 nor to an older record"
     ):
         opened(path)
 
@@ -241,7 +241,7 @@ def test_a_record_that_is_gone_from_the_middle_is_missed(path):
     with path.open("r+b") as changed:
         changed.seek(2 * BLOCK)
         changed.write(path.read_bytes()[-BLOCK:])
-    with pytest.raises(JournalDamage, match="record 1 is damaged, and later ones are there"):
+    with pytest.raises(JournalDamage, match="record 1 is corrupt, but later records exist"):
         opened(path)
 
 
@@ -255,7 +255,7 @@ def test_records_that_the_disk_gives_as_zeros_are_missed(path, lost):
         for block in lost:
             changed.seek(BLOCK + block * BLOCK)
             changed.write(bytes(BLOCK))
-    with pytest.raises(JournalDamage, match="is neither that of record"):
+    with pytest.raises(JournalDamage, match="belongs neither to record"):
         opened(path)
 
 
@@ -304,10 +304,10 @@ def test_void_records_do_not_count(path):
     [
         (lambda path: path.unlink(), "missing"),
         (lambda path: path.write_bytes(b""), "truncated"),
-        (lambda path: os.truncate(path, SIZE - 1), f"{SIZE - 1} bytes where {SIZE}"),
-        (lambda path: os.truncate(path, SIZE + 1), f"{SIZE + 1} bytes where {SIZE}"),
-        (lambda path: path.write_bytes(bytes(SIZE)), "does not begin like a journal"),
-        (lambda path: journal.create(path, IDENTITY + 1), "another store"),
+        (lambda path: os.truncate(path, SIZE - 1), f"{SIZE - 1} bytes instead of {SIZE}"),
+        (lambda path: os.truncate(path, SIZE + 1), f"{SIZE + 1} bytes instead of {SIZE}"),
+        (lambda path: path.write_bytes(bytes(SIZE)), "does not start with a valid journal header"),
+        (lambda path: journal.create(path, IDENTITY + 1), "a different store"),
     ],
     ids=["missing", "empty", "cut off", "longer", "zeros", "foreign"],
 )

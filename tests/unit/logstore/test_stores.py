@@ -74,7 +74,7 @@ class CountingStore(InmemStore):
 
 @pytest.mark.parametrize("capacity", [0, -1])
 def test_a_cache_without_room_is_refused(capacity):
-    with pytest.raises(ConfigError, match=f"capacity={capacity}"):
+    with pytest.raises(ConfigError, match=f"capacity must be positive, got {capacity}"):
         LogCache(capacity, InmemStore())
 
 

@@ -80,13 +80,13 @@ def test_the_last_bytes_of_a_damaged_state_are_not_given_out():
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        (b"", "begins with b''"),
-        (b"dear diary\n", "begins with b'dear diary"),
-        (gzip.compress(b"pyraft backup 1\n", mtime=0), "unpack it first"),
-        (b"pyraft backup 2\nwhatever", "reads backups of version 1 only"),
-        (b"pyraft backup 1\r\n{}", "as text is"),
-        (b"pyraft backup 1\n[]\n", "does not describe it"),
-        (bytes(10_000_000), "is no backup"),
+        (b"", "starts with b''"),
+        (b"dear diary\n", "starts with b'dear diary"),
+        (gzip.compress(b"pyraft backup 1\n", mtime=0), "decompress it first"),
+        (b"pyraft backup 2\nwhatever", "reads only backups of version 1"),
+        (b"pyraft backup 1\r\n{}", "transfer in text mode"),
+        (b"pyraft backup 1\n[]\n", "metadata line is invalid"),
+        (bytes(10_000_000), "is not a pyraft backup"),
     ],
 )
 def test_what_is_no_backup_is_refused_by_what_it_is(tmp_path, content, text):
@@ -107,7 +107,7 @@ def test_a_file_that_was_opened_as_text_is_refused(tmp_path):
 
 @pytest.mark.parametrize("name", ["missing", ".", "nul\0"])
 def test_what_cannot_be_opened_is_the_callers_mistake(tmp_path, name):
-    with pytest.raises(ConfigError, match="cannot be opened"):
+    with pytest.raises(ConfigError, match="cannot open the backup"):
         check_backup(f"{tmp_path}/{name}")
 
 
@@ -116,7 +116,7 @@ def test_a_file_is_replaced_only_by_a_whole_one(tmp_path):
     save_backup(META, io.BytesIO(STATE), path)
     before = path.read_bytes()
 
-    with pytest.raises(SnapshotFailedError, match="its description says"):
+    with pytest.raises(SnapshotFailedError, match="its metadata specifies"):
         save_backup(META, io.BytesIO(STATE[:-1]), str(path))
     with pytest.raises(KeyboardInterrupt):
         save_backup(META, io.BytesIO(STATE), path, check=interrupted)
@@ -170,7 +170,7 @@ def test_who_reads_that_the_old_file_is_there_finds_it(tmp_path, monkeypatch):
     with pytest.raises(SnapshotFailedError) as failed:
         save_backup(META, io.BytesIO(STATE), path)
 
-    assert ("is as it was" in str(failed.value)) == (path.read_bytes() == b"of yesterday")
+    assert ("is unchanged" in str(failed.value)) == (path.read_bytes() == b"of yesterday")
 
 
 def test_what_a_killed_process_has_left_goes_and_what_another_one_writes_stays(tmp_path):
@@ -191,7 +191,7 @@ def test_what_a_killed_process_has_left_goes_and_what_another_one_writes_stays(t
 
 def test_a_name_that_is_no_file_is_refused(tmp_path):
     for name in (tmp_path, "/dev/null"):
-        with pytest.raises(ConfigError, match="no file"):
+        with pytest.raises(ConfigError, match="not a regular file"):
             save_backup(META, io.BytesIO(STATE), name)
     assert not os.path.isfile("/dev/null")
 

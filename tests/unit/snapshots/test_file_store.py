@@ -127,7 +127,7 @@ def test_a_directory_that_cannot_be_used_is_refused_at_once(tmp_path):
     if as_root:
         os.seteuid(65534)
     try:
-        with pytest.raises(StorageError, match=r"the user of this process must be able to"):
+        with pytest.raises(StorageError, match=r"this process needs read and write access"):
             FileSnapshotStore(closed)
     finally:
         if as_root:
@@ -146,7 +146,7 @@ def test_a_snapshot_of_another_user_is_no_damage(store, home, monkeypatch, file)
 
     monkeypatch.setattr(os, "open", refuse)
     with pytest.raises(
-        StorageError, match=rf"the user of this process must be able to .*denied.*{file}"
+        StorageError, match=rf"this process needs read and write access.*denied.*{file}"
     ) as caught:
         FileSnapshotStore(home.parent)
     assert not isinstance(caught.value, CorruptStoreError)
@@ -158,7 +158,7 @@ def test_permissions_are_tried_at_construction(tmp_path, monkeypatch, call):
         raise PermissionError(errno.EACCES, "Permission denied")
 
     monkeypatch.setattr(os, call, refuse)
-    with pytest.raises(StorageError, match=r"cannot keep snapshots in .*snapshots.*Permission denied"):
+    with pytest.raises(StorageError, match=r"cannot store snapshots in .*snapshots.*Permission denied"):
         FileSnapshotStore(tmp_path)
 
 
@@ -206,7 +206,7 @@ def test_a_disk_that_is_full_after_the_last_rename_leaves_it_open_whether_the_sn
 
     monkeypatch.setattr(file_sink, "sync_directory", full)
 
-    with pytest.raises(StorageError, match="may or may not be there") as raised:
+    with pytest.raises(StorageError, match="may or may not exist") as raised:
         sink.close()
     assert not isinstance(raised.value, StoreFullError)
 
@@ -301,7 +301,7 @@ def test_threads_may_take_snapshots_at_once(tmp_path):
                 if ids(store)[0] == id:
                     read(store, id)
         except RaftError as error:
-            if "or no longer" not in str(error):
+            if "may have been replaced by a newer one" not in str(error):
                 failures.append(error)
 
     threads = [threading.Thread(target=work, args=(thread,)) for thread in range(4)]
@@ -346,7 +346,7 @@ def test_other_versions_cannot_be_written(store, version):
 
 @pytest.mark.parametrize("retain", [0, -1, 1.5, "2", True, None])
 def test_at_least_one_must_be_kept(tmp_path, retain):
-    with pytest.raises(ConfigError, match="at least one"):
+    with pytest.raises(ConfigError, match="at least 1"):
         FileSnapshotStore(tmp_path, retain=retain)
 
 
@@ -382,9 +382,9 @@ def test_a_cancelled_sink_takes_nothing_and_does_not_close_well(store):
     sink = begin(store)
     sink.cancel()
 
-    with pytest.raises(RaftError, match="was cancelled"):
+    with pytest.raises(RaftError, match="was canceled"):
         sink.write(b"more")
-    with pytest.raises(RaftError, match="was cancelled"):
+    with pytest.raises(RaftError, match="was canceled"):
         sink.close()
     assert ids(store) == []
 
@@ -515,7 +515,7 @@ def test_a_folder_with_a_bad_meta_is_left_out_loudly_and_once(store, home, caplo
     with caplog.at_level(logging.WARNING):
         assert ids(store) == [good]
         assert ids(store) == [good]
-        with pytest.raises(CorruptStoreError, match=rf"{bad}/meta\.json is damaged: .*backup.*rejoin"):
+        with pytest.raises(CorruptStoreError, match=rf"{bad}/meta\.json is corrupt: .*backup.*rejoin"):
             store.open(bad)
 
     assert [record.levelname for record in caplog.records] == ["ERROR"]
@@ -558,7 +558,7 @@ def test_a_renamed_folder_is_not_taken_for_another_snapshot(store, home):
     (home / id).rename(home / "9-99-1")
 
     assert ids(store) == []
-    with pytest.raises(CorruptStoreError, match=f"belongs to a folder named '{id}'"):
+    with pytest.raises(CorruptStoreError, match=f"belongs to the snapshot '{id}'"):
         store.open("9-99-1")
 
 
@@ -625,7 +625,7 @@ def test_a_damaged_state_is_not_opened(store, home, damage, was_opened):
     damage(home / id / "state.bin")
 
     for _ in range(2):
-        with pytest.raises(CorruptStoreError, match=rf"{id}/state\.bin is damaged: .*backup.*rejoin"):
+        with pytest.raises(CorruptStoreError, match=rf"{id}/state\.bin is corrupt: .*backup.*rejoin"):
             store.open(id)
     assert read(store, older) == b"older"
 
@@ -638,7 +638,7 @@ def test_damage_after_the_check_shows_before_the_last_byte_is_given_out(store, h
     damage(home / id / "state.bin")
 
     given_out = 0
-    with pytest.raises(CorruptStoreError, match="is damaged"), reader:
+    with pytest.raises(CorruptStoreError, match="is corrupt"), reader:
         if how == "whole":
             reader.read()
         elif how == "exactly its size":
@@ -661,7 +661,7 @@ def test_a_snapshot_of_nothing(store, home):
     assert read(store, id) == b""
     _, reader = store.open(id)
     extend(home / id / "state.bin")
-    with pytest.raises(CorruptStoreError, match="goes on after the 0 bytes"), reader:
+    with pytest.raises(CorruptStoreError, match="is longer than the 0 bytes"), reader:
         reader.read()
 
 
@@ -671,7 +671,7 @@ def test_a_meta_that_was_changed_is_noticed_after_a_good_look_too(store, home, c
     read(store, id)
     change_by_hand(home / id / "meta.json", *change)
 
-    with pytest.raises(CorruptStoreError, match="state.bin is damaged"):
+    with pytest.raises(CorruptStoreError, match="state.bin is corrupt"):
         store.open(id)
 
 
@@ -701,7 +701,7 @@ def test_an_open_snapshot_stays_readable_when_it_is_dropped(store, home):
 
     with reader:
         assert start + reader.read() == state
-    with pytest.raises(RaftError, match="or no longer"):
+    with pytest.raises(RaftError, match="may have been replaced by a newer one"):
         store.open(id)
 
 
@@ -810,7 +810,7 @@ def test_a_disk_that_fails_at_any_call_leaves_the_old_snapshots_or_the_new_one_t
                 assert ids(seen) == [id, old[0]]
                 assert len(read(seen, id)) == 500
             else:
-                is_unknown = "may or may not be there" in str(error)  # it was renamed already
+                is_unknown = "may or may not exist" in str(error)  # it was renamed already
                 assert type(error) is (StorageError if is_unknown else ERRNOS[number])
                 assert "snapshot" in str(error) and os.strerror(number) in str(error)
                 assert ids(seen) == old
@@ -852,12 +852,12 @@ def test_a_full_disk_gets_its_room_back_and_the_sink_stays_refused(store, home, 
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "write", full)
-        with pytest.raises(StoreFullError, match=r"cannot write the snapshot .*make room"):
+        with pytest.raises(StoreFullError, match=r"cannot write the snapshot .*Free up disk space"):
             sink.write(bytes(PIECE_BYTES))
 
     assert names(home) == []
     for call in (lambda: sink.write(b"x"), sink.close):
-        with pytest.raises(StoreFullError, match="make room"):
+        with pytest.raises(StoreFullError, match="Free up disk space"):
             call()
     sink.cancel()
     assert ids(store) == []
@@ -878,4 +878,4 @@ def test_failing_to_drop_old_ones_is_no_failure_but_told(store, caplog, monkeypa
         taken.append(take(store, index=3))
 
     assert ids(store) == [taken[2], taken[1]]
-    assert "cannot drop old snapshots" in caplog.text and "by hand" in caplog.text
+    assert "failed to delete old snapshots" in caplog.text and "manually" in caplog.text

@@ -90,7 +90,7 @@ def test_who_changes_it_by_hand_is_told_what_to_do():
     meta = SnapshotMeta("3-10-1795188631124", 10, 3, Configuration((VOTER,)), 2, 11)
     changed = encode_meta(meta, 0).replace(b'"a1"', b'"a2"')
 
-    with pytest.raises(ValueError, match="MetaCRC.*by hand.*take that key out"):
+    with pytest.raises(ValueError, match="MetaCRC.*edited on purpose.*remove that key"):
         decode_meta(changed)
 
     moved, _ = decode_meta(without_own_crc(changed))

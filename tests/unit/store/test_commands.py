@@ -56,9 +56,9 @@ def test_what_the_store_would_refuse_gets_into_no_log(call):
 
 
 def test_more_than_a_command_carries_is_refused_before_it_is_copied():
-    with pytest.raises(CommandTooLargeError, match="divide"):
+    with pytest.raises(CommandTooLargeError, match="Split"):
         commands.write({"a": b"x" * 2_000_000, "b": b"x" * 2_000_000})
-    with pytest.raises(CommandTooLargeError, match="divide"):
+    with pytest.raises(CommandTooLargeError, match="Split"):
         commands.write({str(number): b"" for number in range(10_001)})
 
 

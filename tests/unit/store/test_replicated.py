@@ -115,7 +115,7 @@ def test_a_result_is_a_copy_and_one_that_cannot_be_sent_says_so():
     apply(accounts, DEPOSIT)
 
     assert before == {"ann": 5}
-    with pytest.raises(CommandFailedError, match="applied, but its result, of type object"):
+    with pytest.raises(CommandFailedError, match="applied, but its result of type object"):
         apply(accounts, encode_call(Accounts.spoil, "result"))
 
 
@@ -126,7 +126,7 @@ def test_queries_are_answered_on_any_thread_and_commands_are_no_queries():
     assert read_answer(answer_query(accounts, encode_call(Accounts.total))) == 5
     assert read_answer(answer_query(accounts, encode_call(Accounts.table))) == {"ann": 5}
     for other in (DEPOSIT, b"junk", msgpack.packb([1, "total", [7]]), msgpack.packb([1, "__init__", []])):
-        with pytest.raises(CommandFailedError, match="no such query"):
+        with pytest.raises(CommandFailedError, match="no query with this name and these arguments"):
             read_answer(answer_query(accounts, other))
 
 
@@ -211,10 +211,10 @@ def test_a_server_that_does_not_know_a_command_stops_and_names_the_cure():
         pass
 
     with SimCluster(servers=1, seed=1, fsm=Older) as cluster:
-        with pytest.raises(FSMFailedError, match="update this server") as caught:
+        with pytest.raises(FSMFailedError, match="Upgrade the application on this server") as caught:
             cluster.apply(DEPOSIT)
         assert "deposit" in str(caught.value)
-        assert "give it the method back" in str(caught.value)
+        assert "restore the method" in str(caught.value)
 
 
 def test_a_query_that_is_sent_as_a_command_is_refused_and_stops_nobody():
@@ -279,26 +279,26 @@ def test_calls_that_do_not_fit_are_refused_where_they_are_made():
 
 
 def test_classes_that_could_not_work_are_refused_when_they_are_written():
-    with pytest.raises(ConfigError, match="state machines need"):
+    with pytest.raises(ConfigError, match="the state machine needs"):
 
         class Hides(Replicated):
             @command
             def restore(self, source):
                 pass
 
-    with pytest.raises(ConfigError, match="mark it as one"):
+    with pytest.raises(ConfigError, match="also needs @command or @query"):
 
         class Unmarked(Accounts):
             def deposit(self, account, amount=1, *, note=""):
                 pass
 
-    with pytest.raises(ConfigError, match="without async"):
+    with pytest.raises(ConfigError, match="Remove async"):
 
         @command
         async def later(self):
             pass
 
-    with pytest.raises(ConfigError, match="name its parameters"):
+    with pytest.raises(ConfigError, match="Name each parameter"):
 
         @command
         def many(self, *arguments):
@@ -324,7 +324,7 @@ def test_a_real_server_keeps_it(tmp_path):
 
 
 def test_the_state_has_its_own_bytes_only():
-    with pytest.raises(CorruptStoreError, match="another state machine"):
+    with pytest.raises(CorruptStoreError, match="a different state machine"):
         Accounts().restore(io.BytesIO(b"{}"))
     assert state_of(Accounts()) == state_of(Accounts())
 

@@ -91,7 +91,7 @@ def test_so_many_have_it_as_there_are_slots_and_all_must_agree_on_them(clients):
 
     assert [token > 0 for token in tokens] == [True, True, False]
     for command in (commands.take("pool", 3), commands.take("pool"), commands.stock("pool", b"x")):
-        with pytest.raises(CommandFailedError, match="a lock that 2 may have") as caught:
+        with pytest.raises(CommandFailedError, match="a lock with slots=2") as caught:
             clients.send(sessions[0], command)
         assert caught.value.kind == "WrongShelf"
 

@@ -201,7 +201,7 @@ def test_a_command_that_comes_twice_at_once_is_one_repeated():
 def test_commands_are_applied_in_the_order_of_their_numbers(cluster):
     session = cluster.ask(open_session(10))
 
-    with pytest.raises(NotAppliedError, match="next command is number 1"):
+    with pytest.raises(NotAppliedError, match="expects sequence number 1 next"):
         cluster.ask(do(session, 2, 1), b"b")
     assert cluster.ask(do(session, 1, 1), b"a") == 1
     assert cluster.ask(do(session, 2, 1), b"b") == 2
@@ -212,7 +212,7 @@ def test_answers_that_the_client_has_are_forgotten_and_their_commands_still_coun
     for number in (1, 2, 3):
         cluster.ask(do(session, number, number), b"%d" % number)
 
-    with pytest.raises(OutcomeUnknownError, match="dropped"):
+    with pytest.raises(OutcomeUnknownError, match="discarded"):
         cluster.ask(do(session, 2, 1), b"2")
     assert cluster.fsm.fsm.names == [b"1", b"2", b"3"]
 
@@ -222,7 +222,7 @@ def test_only_so_many_answers_are_kept_for_who_never_says_that_they_came(cluster
     for number in range(1, 1025):
         cluster.ask(do(session, number, 1), b"x")
 
-    with pytest.raises(NotAppliedError, match="confirmed"):
+    with pytest.raises(NotAppliedError, match="unacknowledged"):
         cluster.ask(do(session, 1025, 1), b"x")
     assert cluster.ask(do(session, 1025, 2), b"x") == 1025
 
@@ -230,7 +230,7 @@ def test_only_so_many_answers_are_kept_for_who_never_says_that_they_came(cluster
 def test_only_so_many_bytes_are_kept(cluster):
     session = cluster.ask(open_session(10))
     number = 0
-    with pytest.raises(NotAppliedError, match="confirmed"):
+    with pytest.raises(NotAppliedError, match="unacknowledged"):
         while True:
             number += 1
             cluster.ask(do(session, number, 1), b"long100000")
@@ -305,7 +305,7 @@ def test_entries_without_extensions_and_with_others_own_are_the_state_machines_a
     ],
 )
 def test_extensions_that_nobody_understands_are_answered_and_nothing_is_applied(cluster, extensions):
-    with pytest.raises(CommandFailedError, match="no command"):
+    with pytest.raises(CommandFailedError, match="does not recognize this command"):
         cluster.ask(extensions, b"a")
     assert cluster.fsm.fsm.names == []
 
@@ -353,7 +353,7 @@ def test_an_entry_of_a_newer_format_stops_the_server_and_names_the_cure(cluster)
         error = raised
 
     assert cluster.fsm.is_fatal(error)
-    assert "update this server" in str(error)
+    assert "Upgrade this server" in str(error)
 
 
 # ── with the Store ──
@@ -515,5 +515,5 @@ def test_batches_make_no_difference_to_what_is_kept():
 
 def test_sessions_go_around_a_state_machine_and_not_around_themselves():
     for wrong in (Store, None, Sessions(Store())):
-        with pytest.raises(ConfigError, match="state machine"):
+        with pytest.raises(ConfigError, match="must be an FSM instance"):
             Sessions(wrong)

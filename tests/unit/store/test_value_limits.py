@@ -170,7 +170,7 @@ def test_a_deep_entry_that_is_already_in_the_log_is_applied_up_to_1024_levels(de
     answer = sessions.apply(log)
 
     if depth + 2 > 1024:
-        with pytest.raises(CommandFailedError, match="no command"):
+        with pytest.raises(CommandFailedError, match="does not recognize this command"):
             read_answer(answer)
         assert documents.documents == {}
     else:
