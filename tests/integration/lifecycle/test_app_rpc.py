@@ -181,14 +181,14 @@ def test_a_transport_of_the_users_own_goes_on_working_without_questions():
 def test_what_is_no_question_is_refused_at_once():
     with Cluster(("n1",)) as cluster:
         raft = cluster.start().leader().raft
-        with pytest.raises(TypeError, match="bytes and not str"):
+        with pytest.raises(TypeError, match="must be bytes, got str"):
             raft.ask("n1", "text")
-        with pytest.raises(CommandTooLargeError, match="smaller pieces"):
+        with pytest.raises(CommandTooLargeError, match="smaller requests"):
             raft.ask("n1", bytes(MAX_QUESTION_BYTES + 1))
         for timeout in (None, "soon", float("nan")):
             with pytest.raises(ConfigError, match="timeout"):
                 raft.ask("n1", b"?", timeout)
-        with pytest.raises(ConfigError, match="cannot answer"):
+        with pytest.raises(ConfigError, match="handler must be a function"):
             raft.answer_with("text")
 
 

@@ -23,11 +23,11 @@ def open_alone(folder, **options):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"config": {"heartbeat_timeout": 1}}, r"is not a pyraft\.Config: pass Config\("),
-        ({"transport": "127.0.0.1:0"}, "is not a Transport: pass an instance"),
+        ({"config": {"heartbeat_timeout": 1}}, r"must be a pyraft\.Config.*Pass Config\("),
+        ({"transport": "127.0.0.1:0"}, "must be an instance of pyraft.Transport"),
         (
             {"transport": None, "address": "127.0.0.1:0", "tls": "cert.pem"},
-            r"is not a pyraft\.transport\.Tls",
+            r"must be a pyraft\.transport\.Tls",
         ),
     ],
     ids=["a dict for settings", "an address for a transport", "a path for certificates"],
@@ -55,7 +55,7 @@ class Streaming(Recorder):
 @pytest.mark.parametrize("kind", [Awaited, Yielding, Streaming])
 def test_a_state_machine_that_nobody_would_run_is_refused(tmp_path, kind):
     """Calling it does nothing yet: commands would be acknowledged, and change nothing."""
-    with pytest.raises(ConfigError, match=r"is no plain function.*without async and yield"):
+    with pytest.raises(ConfigError, match=r"must be a plain function.*without async or yield"):
         open_alone(tmp_path, fsm=kind())
 
 
@@ -77,7 +77,7 @@ def test_methods_that_pyraft_does_not_call_are_left_alone(tmp_path):
 
 def test_certificates_beside_a_transport_of_ones_own_are_refused(tmp_path):
     """It would speak plain text."""
-    with pytest.raises(ConfigError, match=r"plain text\. Leave tls out here, and give it to InmemTransport"):
+    with pytest.raises(ConfigError, match=r"plain text\. Omit tls here and pass it to InmemTransport"):
         open_alone(tmp_path, tls=make_tls(tmp_path, "n1"))
 
 

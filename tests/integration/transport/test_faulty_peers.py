@@ -106,7 +106,7 @@ def test_a_new_server_that_cannot_ask_its_peers_says_whom_it_waits_for(tmp_path,
             "no-such-host.invalid:7000",
         ):
             eventually(lambda words=words: words in caplog.text, f"the log says: {words}")
-        with pytest.raises(TimeoutError, match="knows no leader"):
+        with pytest.raises(TimeoutError, match="has no known leader"):
             cluster.members["n1"].raft.wait_for_leader(timeout=0.01)
 
 
