@@ -66,8 +66,8 @@ DAMAGES = {
     removed: ["is missing", "log and votes are lost"],
     cut_in_half: ["truncated"],
     one_page_short: ["truncated"],
-    flipped_in_the_last_entry: ["is damaged", "does not match its checksum"],
-    flipped_in_the_vote: ["is damaged", "does not match its checksum"],
+    flipped_in_the_last_entry: ["is corrupt", "does not match its checksum"],
+    flipped_in_the_vote: ["is corrupt", "does not match its checksum"],
 }
 
 
@@ -115,7 +115,7 @@ def test_a_flipped_bit_that_replay_comes_upon_stops_that_server_only(tmp_path):
 
         assert victim.raft.wait_stopped(timeout=PATIENCE)
         assert type(victim.raft.failure) is CorruptStoreError
-        for words in ("is damaged", "does not match its checksum", "move its data directory away"):
+        for words in ("is corrupt", "does not match its checksum", "move its data directory away"):
             assert words in str(victim.raft.failure)
         assert damaged not in victim.fsm.applied
         assert cluster.acknowledged[: len(victim.fsm.applied)] == victim.fsm.applied
@@ -172,8 +172,8 @@ def fail_after(code):
 
 
 TROUBLES = {
-    "full map": Trouble(fill_the_map, ["max_map_size", "raise the limit"], StoreFullError),
-    "full disk (injected)": Trouble(fail_before(errno.ENOSPC), ["no room on the disk"], StoreFullError),
+    "full map": Trouble(fill_the_map, ["max_map_size", "Raise the limit"], StoreFullError),
+    "full disk (injected)": Trouble(fail_before(errno.ENOSPC), ["not enough disk space"], StoreFullError),
     "EIO, nothing written": Trouble(fail_before(errno.EIO), ["cannot write", "Input/output error"]),
     "EIO, all written": Trouble(fail_after(errno.EIO), ["cannot write", "Input/output error"]),
 }
@@ -336,7 +336,7 @@ with Cluster(root=root, settings=config(1.0)) as cluster:
     assert victim.raft.wait_stopped(timeout=PATIENCE)
     failure = victim.raft.failure
     assert type(failure) is StoreFullError, failure
-    assert "no room on the disk" in str(failure) and str(root / victim.id) in str(failure), failure
+    assert "not enough disk space" in str(failure) and str(root / victim.id) in str(failure), failure
     if role == "leader":
         lost = [f.exception() for f in futures if isinstance(f.exception(), LeadershipLostError)]
         assert lost and lost[0].__cause__ is failure, futures[-1].exception()

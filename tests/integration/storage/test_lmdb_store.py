@@ -245,7 +245,7 @@ def test_the_newer_meta_page_decides_how_long_the_file_must_be(path, small_commi
     os.truncate(path / "data.mdb", 400_000)
 
     with pytest.raises(CorruptStoreError, match="truncated"):
-        verify.check_data_file(path / "data.mdb")
+        lmdb_file.check_data_file(path / "data.mdb")
 
 
 def test_a_file_that_lacks_nothing_but_free_pages_is_healthy(path, monkeypatch):
@@ -290,7 +290,7 @@ def test_a_free_list_that_keeps_pages_it_no_longer_needs_is_healthy(path):
     file = path / "data.mdb"
     findings = verify(str(file))
     # The wording is no promise.  If it has changed, verify.py would refuse healthy files.
-    patterns = verify._VALUE_PAGES, lmdb_file._ALL_PAGES
+    patterns = lmdb_file._VALUE_PAGES, lmdb_file._ALL_PAGES
     assert [sum(bool(one.fullmatch(found)) for found in findings) for one in patterns] == [1, 1]
     (finding,) = [one for one in findings if "OVPAGES" in one]
 
@@ -326,12 +326,12 @@ def test_a_page_that_is_neither_used_nor_free_is_no_damage(path):
     (leak,) = verify(str(file))
 
     assert "a leak" in leak
-    assert verify._look_at_pages(file) == []
+    assert lmdb_file._look_at_pages(file) == []
 
 
 OPEN_DAMAGED = """
 import pathlib
-from pyraft.logstore._lmdb import verify
+from pyraft.logstore._lmdb import verify as lmdb_file
 home = pathlib.Path(sys.argv[1])
 healthy = (home / "data.mdb").read_bytes()
 for page in range(2, len(healthy) // 4096):
