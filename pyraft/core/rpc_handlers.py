@@ -388,9 +388,9 @@ def stranded(state: NodeState, leader: RpcHeader) -> CorruptStoreError:
     snapshot = state.log.snapshot
     return CorruptStoreError(
         f"{state.server_id} has a snapshot at index {snapshot.index} (term {snapshot.term}), but the "
-        f"committed log of leader {leader.id} has diverged from it. This can happen if a leader fails "
-        "during a restore before a quorum has the snapshot, if several servers were recovered manually, or "
-        "if a server uses a diverged copy of the cluster's data. In these cases, move this server's data "
+        f"committed log of leader {leader.id} has diverged from it. This can happen if a leader fails during "
+        "a restore before a quorum has the snapshot, if several servers were recovered manually, or if a "
+        "server uses a diverged copy of the cluster's data. In these cases, stop this server, move its data "
         "directory away and restart it with an empty one; it rejoins as a new member. Otherwise, keep both "
         "servers' data directories and report a bug: Raft forbids this (§5.4)"
     )

@@ -65,7 +65,7 @@ def test_who_has_no_answer_says_why(cluster):
     assert ask(follower, id, b"") == b""  # somebody is there
     with pytest.raises(NotDeliveredError, match="answer_with"):
         ask(follower, id)
-    with pytest.raises(NotDeliveredError, match="no member 'n9'"):
+    with pytest.raises(NotDeliveredError, match="'n9' is not a member"):
         ask(follower, "n9")
     leader.answer_with(lambda request: 1 / 0)
     with pytest.raises(TransportError, match="division by zero") as failed:

@@ -494,7 +494,7 @@ def test_how_far_the_log_must_reach_is_compared_as_in_elections(tmp_path, last, 
     transport = InmemTransport(InmemNetwork(), "n1:1")
     snapshots.create(1, 20, 3, Configuration.of_voters({"n1": "n1:1"}), 1, transport).close()
 
-    with pytest.raises(CorruptStoreError, match="the entries in between") if is_lost else nullcontext():
+    with pytest.raises(CorruptStoreError, match="the state after that is lost") if is_lost else nullcontext():
         check_reaches(snapshots, None, LogPosition(*last), InmemStore())
 
 
@@ -554,7 +554,7 @@ class Silent(FSMSnapshot):
     ("fsm", "text"),
     [
         (Unwilling, "not today"),
-        (Wrong, "returned str: return bytes"),
+        (Wrong, "must return bytes or an FSMSnapshot, got str"),
         (Mute, "wrote nothing"),
         (Hasty, "cannot be encoded"),
     ],
