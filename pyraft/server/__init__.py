@@ -1,6 +1,8 @@
-"""A store that clients reach with HTTP: ``Server``, and ``App`` for web applications of your own.
+"""The HTTP server for the key-value store.
 
-``Server`` needs the extra ``server``: ``pip install 'pyraft-consensus[server]'``.
+``Server`` runs a cluster member with a client port. ``App`` is the same API as an ASGI application that you
+can mount in your own web application. ``Server`` requires the ``server`` extra: ``pip install
+'pyraft-consensus[server]'``.
 """
 
 from __future__ import annotations

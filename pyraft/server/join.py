@@ -1,4 +1,4 @@
-"""Becomes a member of a running cluster: asks one of its members until the log says that it worked."""
+"""Join a running cluster by sending requests to a member until the local configuration includes this server."""
 
 from __future__ import annotations
 
@@ -26,16 +26,21 @@ _AGAIN_SECONDS = 1.0
 _PATIENCE_SECONDS = 60.0
 _LOOKS = 10
 _STRANGE_LOOKS = 3
-"""So often another cluster must be seen: a member that was away hears of new ones only after it has a leader."""
+"""Consecutive mismatches required before warning. A member that was down learns of new members only some time
+after it finds a leader.
+"""
 
 
 def join_cluster(
     raft: Raft, where: str, is_over: Signal, tell: Callable[[str | None], None], tls: Tls | None = None
 ) -> None:
-    """Have the cluster of the member at ``where`` take this server in, unless it has.  Blocks until then.
+    """Join the cluster of the member at ``where``, and block until this server is a member or is stopped.
+
+    If this server is already a member, only check that ``where`` belongs to the same cluster.
 
     Args:
-        tell: hears what it waits for, and None once it is a member.
+        is_over: A signal that is set when the server stops.
+        tell: A callback that receives the current problem as text, and None once the server has joined.
     """
     status = raft.status()
     said = ""
@@ -43,25 +48,25 @@ def join_cluster(
     if _is_member(raft):
         _compare(raft, port, is_over, tell)
         return
-    tell(f"it asks {where} to take it in, and is a member once it has everything")
+    tell(f"joining the cluster through {where}; this server becomes a member once it has caught up")
     while not _is_member(raft):
         try:
             _ask(raft, port, status.id, status.address)
         except (RaftError, OSError, HTTPException, ValueError) as error:
             if str(error) != said:
                 said = str(error)
-                tell(f"it is not taken in yet by {where}: {said}")
-                _log.warning("%s is not taken in yet by %s: %s", status.id, where, said)
+                tell(f"failed to join the cluster through {where}: {said}")
+                _log.warning("%s failed to join the cluster through %s: %s; retrying", status.id, where, said)
         if is_over.wait(_AGAIN_SECONDS):
             return
     tell(None)
 
 
 class _Port:
-    """What ``join=`` names: the port for members, or that for clients.
+    """The address given as ``join=``, which may be a member port or a client port.
 
-    A server's connections to members are made anew for ever, so none may begin at a port for clients: the log there
-    would fill with what is no HTTP.
+    The transport reconnects indefinitely, so it must never connect to a client port: the remote server's log
+    would fill with invalid HTTP requests. The address is therefore probed with HTTP first.
     """
 
     def __init__(self, where: str, tls: Tls | None) -> None:
@@ -70,48 +75,49 @@ class _Port:
         self._is_for_clients: bool | None = None
 
     def is_for_clients(self) -> bool:
-        """Find out, once somebody answers.
+        """Return whether the address is a client port. The first successful probe is cached.
 
         Raises:
-            OSError: nobody does.
+            OSError: If the address is unreachable.
         """
         if self._is_for_clients is None:
             self._is_for_clients = self._speaks_http()
         return self._is_for_clients
 
     def connect(self, seconds: float) -> HTTPConnection:
-        """A way to speak HTTP there, with our certificate if there is one; nothing is sent yet."""
+        """Return an unopened HTTP connection to the address, using this server's certificate if it has one."""
         host, port = split_address(self.where, "join")
         if self._tls is None:
             return HTTPConnection(host, port, timeout=seconds)
-        from ..transport.tls import build_context  # here: a server without TLS does not need it
+        from ..transport.tls import build_context  # Imported here because only servers with TLS need it.
 
-        context = build_context(self._tls.reloaded(), "connect")  # they may be new
+        context = build_context(self._tls.reloaded(), "connect")  # The certificates may have been rotated.
         return HTTPSConnection(host, port, timeout=seconds, context=context)
 
     def _speaks_http(self) -> bool:
-        """Whether the server there does.
+        """Return whether the remote server responds to an HTTP request.
 
         Raises:
-            OSError: there is none, or it says nothing.
+            OSError: If the connection is refused or times out.
         """
         connection = self.connect(5.0)
         try:
             connection.request("GET", "/v1/health")
-            connection.getresponse()  # whatever it says: it may not know the name under which we ask
+            connection.getresponse()  # Any status counts, because the server may reject the Host header.
             return True
         except ConnectionRefusedError as error:
-            raise OSError(f"it cannot be reached: {error.strerror}") from error
-        except (ConnectionError, HTTPException, SSLError):  # it hangs up, or answers in another language
+            raise OSError(f"the address is unreachable: {error.strerror}") from error
+        # The server closed the connection or uses another protocol.
+        except (ConnectionError, HTTPException, SSLError):
             return False
         finally:
             connection.close()
 
 
 def _compare(raft: Raft, port: _Port, is_over: Signal, tell: Callable[[str | None], None]) -> None:
-    """Warn if our directory makes us a member of another cluster than ``where`` belongs to.
+    """Warn if the data directory belongs to a different cluster than the member at ``port``.
 
-    Such a server serves its old cluster, alone if need be, and nothing else says so.
+    Such a server keeps serving its old cluster, possibly alone, and nothing else would report the mismatch.
     """
     where, strange = port.where, 0
     for _ in range(_LOOKS):
@@ -125,16 +131,17 @@ def _compare(raft: Raft, port: _Port, is_over: Signal, tell: Callable[[str | Non
         strange += 1
         if strange == _STRANGE_LOOKS:
             text = (
-                f"does not join {where}: by its directory it is a member already, of a cluster that has no {other!r}. "
-                f"If the directory is another cluster's and nobody needs it, move it away and start again"
+                f"is not joining {where}: according to its data directory, it is already a member of a "
+                f"cluster that does not include {other!r}. If the directory belongs to another cluster and "
+                "is no longer needed, move it away and restart the server"
             )
-            tell(f"it {text}")
+            tell(f"this server {text}")
             _log.warning("%s %s", raft.status().id, text)
             return
 
 
 def _who_is_at(raft: Raft, port: _Port) -> str | None:
-    """The id of the member whose port that is; None if nobody says so."""
+    """Return the id of the member at ``port``, or None if it cannot be determined."""
     try:
         if port.is_for_clients():
             told = _who_serves(port)
@@ -146,7 +153,7 @@ def _who_is_at(raft: Raft, port: _Port) -> str | None:
 
 
 def _who_serves(port: _Port) -> object:
-    """What the port for clients says."""
+    """Return the member's status from its client port, or None if the request fails."""
     connection = port.connect(5.0)
     try:
         connection.request("GET", "/v1/status?alone")
@@ -170,20 +177,18 @@ def _ask(raft: Raft, port: _Port, id: str, address: str) -> None:
     match unpack(raft.ask("", question, _PATIENCE_SECONDS, address=port.where).result()):
         case [int(kind), data, *_]:
             Outcome(kind, data).result()
-        case _:  # a member that is no ``Server``, and its program answers in its own way
-            raise ConfigError("its program answers something else: does it serve clients of pyraft's?")
+        case _:  # The member is not a ``Server``, and its application has its own RPC handler.
+            raise ConfigError("the member sent an unexpected response; check that it runs a pyraft Server")
 
 
 def _put(port: _Port, id: str, address: str) -> None:
-    """Ask at the port for clients."""
+    """Send the join request to a client port."""
     connection = port.connect(_PATIENCE_SECONDS)
     try:
         connection.request("POST", f"/v1/members/{quote(id, safe='')}/join", address.encode())
         answer = connection.getresponse()
         if answer.status in (401, 403):
-            raise OSError(
-                "its port for clients wants an administrator: name its port for members, which does not"
-            )
+            raise OSError("its client port requires the admin right; join through its member port instead")
         if answer.status != 204:
             raise OSError(f"{answer.status}: {answer.read(2000).decode(errors='replace').strip()}")
     finally:

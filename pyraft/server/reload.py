@@ -1,4 +1,4 @@
-"""Takes new tokens and certificates from their files while the server runs."""
+"""Reload tokens and certificates from their files while the server is running."""
 
 from __future__ import annotations
 
@@ -19,10 +19,11 @@ _LOOK_SECONDS = 1.0
 
 
 class Renewal:
-    """Looks at the files every second, on a thread of its own.
+    """A thread that polls the token and certificate files once per second.
 
     Attributes:
-        problems: why the newest tokens are not in force.  What is wrong with certificates the members' port says.
+        problems: The reason why the latest token file was not loaded, if any. The member transport reports
+            certificate problems.
     """
 
     def __init__(
@@ -32,7 +33,7 @@ class Renewal:
         tls: Tls | None,
         on_change: Callable[[Tls | None], None] = lambda tls: None,
     ) -> None:
-        """Nothing runs before ``start``. ``on_change`` is called after new tokens or certificates are loaded."""
+        """Create the reloader. ``on_change`` is called after new tokens or certificates are loaded."""
         from ..transport.tls import Certificates
 
         self.problems: Sequence[str] = ()
@@ -46,23 +47,23 @@ class Renewal:
         self._task: Task | None = None
 
     def start(self, name: str) -> None:
-        """Begin, if there is a file to look at."""
+        """Start the thread, unless there is no file to poll."""
         has_tokens = self._rights is not None and self._rights.file is not None
         if has_tokens or (self._tls is not None and self._tls.files is not None):
             self._task = self._runtime.spawn(name, self._run)
 
     def stop(self) -> None:
-        """End the thread.  Idempotent."""
+        """Stop the thread. Calling this method again has no effect."""
         self._is_over.set()
         if self._task is not None:
             self._task.join(_LOOK_SECONDS)
 
     def context(self) -> ssl.SSLContext | None:
-        """What the clients' port needs for TLS: each new connection gets the certificates that are in force then."""
+        """Return the client port's TLS context, which gives each new connection the current certificates."""
         if self._tls is None:
             return None
         context = self._new_context(self._tls)
-        context.sni_callback = self._choose  # called for every connection, whether it names a host or not
+        context.sni_callback = self._choose  # Called for every connection, even without SNI.
         return context
 
     def _choose(self, connection: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> None:
@@ -73,7 +74,7 @@ class Renewal:
         from ..transport.tls import build_context
 
         context = build_context(tls, "client port")
-        if self._rights is not None:  # who shows no certificate has a token
+        if self._rights is not None:  # A client without a certificate authenticates with a token.
             context.verify_mode = ssl.CERT_OPTIONAL
         return context
 
@@ -83,8 +84,8 @@ class Renewal:
                 self._look_at_tokens()
                 if self._certificates is not None:
                     self._look_at_certificates(self._certificates.current())
-            except Exception:  # whatever it is: the next files may be right
-                _log.exception("tokens and certificates stay as they are")
+            except Exception:  # Keep polling after any error, because the files may be fixed later.
+                _log.exception("failed to reload the tokens and certificates; keeping the current ones")
 
     def _look_at_tokens(self) -> None:
         if self._rights is None:
@@ -93,9 +94,11 @@ class Renewal:
             if self._rights.renew():
                 self.problems = ()
                 self._on_change(self._tls)
-                _log.info("the tokens were read again file=%s", self._rights.file)
-        except ConfigError as error:  # once for each change of the file
-            self.problems = (f"new tokens are not taken, and the old ones stay in force: {error}",)
+                _log.info("reloaded the token file file=%s", self._rights.file)
+        except ConfigError as error:  # Raised once per change of the file.
+            self.problems = (
+                f"failed to reload the token file, so the previous tokens remain in effect: {error}",
+            )
             _log.warning("%s", self.problems[0])
 
     def _look_at_certificates(self, current: Tls) -> None:

@@ -1,4 +1,4 @@
-"""A member with a port for clients: ``Raft.open``, a ``Store``, and HTTP around them."""
+"""A cluster member with a client port: ``Raft.open``, a ``Store`` and the HTTP API."""
 
 from __future__ import annotations
 
@@ -40,19 +40,21 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _STOP_SECONDS = 10.0
 _LEAVE_SECONDS = 1.0
-"""So long clients in this process may take to end their sessions."""
+"""Seconds that each in-process client gets to close its session at shutdown."""
 _KEEP_ALIVE_SECONDS = 30
 _CANCEL_SECONDS = 2
-"""So long requests that are under way may take at the end."""
+"""Seconds that in-flight requests get to finish at shutdown."""
 
 
 class Server:
-    """A server of a cluster that clients reach with HTTP.  ``with`` and ``async with`` start and stop it.
+    """A cluster member that serves clients over HTTP.
+
+    Use it in a ``with`` or ``async with`` block, or call ``start`` and ``stop``.
 
     Attributes:
-        raft: all that the library can do.
-        fsm: the state machine, with sessions around it.
-        clients: where clients reach it: "host:port".
+        raft: The underlying Raft server.
+        fsm: The state machine, wrapped in ``Sessions``.
+        clients: The address of the client port, as "host:port".
     """
 
     def __init__(
@@ -72,21 +74,27 @@ class Server:
         hosts: Iterable[str] = (),
         advertise: str | None = None,
     ) -> None:
-        """Take both ports and open the directory; nothing runs before ``start``.
+        """Bind both ports and open the data directory. Nothing runs until ``start`` is called.
 
         Args:
-            path, id, address, bootstrap, config, advertise: as for ``Raft.open``.  Pass the same at every start.
-            clients: where HTTP is served; port 0 = any free one.  Beyond this machine it needs ``tls``, where
-                clients then show a certificate, or ``rights``, or ``insecure``.
-            join: "host:port" of any member, either port, of a cluster that this server is to become a member of.
-            fsm: a state machine of your own; None = a ``Store``.
+            path, id, address, bootstrap, config, advertise: As for ``Raft.open``. Pass the same values at
+                every start.
+            clients: The "host:port" on which to serve HTTP. Port 0 selects a free port. An address other than
+                loopback requires ``tls``, ``rights`` or ``insecure``. With ``tls`` but no ``rights``, clients
+                must present a certificate.
+            join: The "host:port" of any member of an existing cluster that this server should join. Either
+                the member port or the client port works.
+            fsm: A custom state machine. Defaults to a new ``Store``.
             tls: Certificates for both ports. If clients have certificates, issue them from a separate CA and
                 pass it as ``Tls.client_ca``: a certificate signed by ``Tls.ca`` can act as a member.
-            insecure: let everybody in who reaches the port.
-            hosts: names of this server, beside its addresses, under which clients ask for it.
+            rights: The access list that grants rights to bearer tokens and client certificates.
+            insecure: Whether to allow unauthenticated access on an address other than loopback.
+            hosts: Additional host names to accept in the ``Host`` header. IP addresses are always accepted.
 
         Raises:
-            ConfigError, StorageError, TransportError: as ``Raft.open``.
+            ConfigError: If an argument is invalid or the ``server`` extra is not installed.
+            StorageError: If the data directory cannot be opened.
+            TransportError: If a port cannot be bound.
         """
         _check_extra()
         _check_kinds(tls, rights, insecure)
@@ -98,7 +106,8 @@ class Server:
             check_callable(join)
             if join in (clients, address, advertise):
                 raise ConfigError(
-                    f"join={join!r} is this server itself: name a member of the cluster that it is to enter"
+                    f"join={join!r} is this server's own address: give the address of a member of the "
+                    "cluster to join"
                 )
         inner = Store() if fsm is None else fsm
         self.fsm: FSM = inner if isinstance(inner, Sessions) else Sessions(inner)
@@ -123,21 +132,21 @@ class Server:
         except BaseException:
             self._socket.close()
             raise
-        # With TLS the certificate says under which names clients come.
+        # With TLS, the certificate determines the host names that clients can use.
         names = [host, self._told_host(), socket.gethostname(), *own_names] if tls is None else None
         self._guard = Guard(names, rights)
         self._app: App | None = None
-        self._lock = self._runtime.lock()  # of our clients
+        self._lock = self._runtime.lock()  # Guards _clients.
         self._clients: WeakSet[Client] = WeakSet()
         self._http: uvicorn.Server | None = None
         self._task: Task | None = None
         self._joining: Task | None = None
         self._not_joined: str | None = None
-        self._run = os.urandom(8).hex()  # tells members of two clusters apart that have one name
+        self._run = os.urandom(8).hex()  # Distinguishes members of different clusters that have the same id.
         self._is_over: Signal = self._runtime.signal()
 
     def start(self) -> None:
-        """Start the server, and serve clients.  Returns at once."""
+        """Start the Raft server and serve clients in the background, without waiting for a leader."""
         self._review_trust(self._tls)  # Before the member port accepts its first request.
         self.raft.start()
         id = self.raft.status().id
@@ -152,11 +161,12 @@ class Server:
             self._joining = self._runtime.spawn_for_program(f"pyraft-{id}-join", self._join_cluster)
 
     def stop(self) -> None:
-        """Finish what is under way, and end.  Idempotent.
+        """Let in-flight requests finish, and shut down. Calling this method again has no effect.
 
         Raises:
-            ForkedProcessError: the server is that of the process which forked this one off, and goes on.
-            WouldDeadlockError: it ends, and nobody can wait for that here, as in a coroutine.
+            ForkedProcessError: If called in a forked child. The server keeps running in the parent.
+            WouldDeadlockError: If the calling thread must not block, as in a coroutine. The shutdown still
+                proceeds.
         """
         self._fork_guard.check("the server")
         self._is_over.set()
@@ -176,23 +186,25 @@ class Server:
         reason = self._runtime.must_not_wait()
         if reason is not None and not stopped.done():
             raise WouldDeadlockError(
-                f"the server is going down, and waiting for it here could never end, because {reason}: in a coroutine "
-                f"use `async with` instead of `with`, or `await asyncio.to_thread(server.stop)`"
+                f"the server is shutting down, but waiting for it here could deadlock because {reason}. In "
+                "a coroutine, use `async with` instead of `with`, or `await asyncio.to_thread(server.stop)`"
             )
         stopped.result()
         if self._joining is not None:
             self._joining.join(_STOP_SECONDS)
 
     def client(self, *, ttl: float = 10.0, timeout: float = 10.0) -> Client:
-        """A client as every other, without a socket to this server.  It ends with the server, or when it is closed.
+        """Return a ``Client`` that calls this server in-process, without a socket.
+
+        The client is closed when the server stops, unless you close it earlier.
 
         Args:
-            ttl, timeout: as for ``Client``.
+            ttl, timeout: As for ``Client``.
 
         Raises:
-            ConfigError: one of them makes no sense.
-            NotStartedError: the server does not run yet.
-            ForkedProcessError: it runs in the process which forked this one off.
+            ConfigError: If an argument is invalid.
+            NotStartedError: If the server has not been started.
+            ForkedProcessError: If called in a forked child of the process that runs the server.
         """
         self._fork_guard.check("the server")
         app = self._app
@@ -224,9 +236,11 @@ class Server:
         self._end(error)
 
     def _end(self, error: BaseException | None) -> None:
-        """Stop.  Where nobody can wait for that, an ``error`` is what the caller has to see."""
+        """Stop the server at the end of a ``with`` block, without masking ``error`` with
+        ``WouldDeadlockError``.
+        """
         if self._fork_guard.is_child:
-            return  # a child ends as it wanted to, and the server goes on in the parent
+            return  # Let the child exit normally. The server keeps running in the parent.
         try:
             self.stop()
         except WouldDeadlockError:
@@ -248,9 +262,9 @@ class Server:
             await asyncio.to_thread(self.stop)
 
     def _told_host(self) -> str:
-        """Where members send clients."""
+        """Return the host that other members advertise to clients for this server."""
         host = self.clients.rpartition(":")[0]
-        if is_everywhere(host.strip("[]")):  # others reach it where members do
+        if is_everywhere(host.strip("[]")):  # For a wildcard address, use the host of the member address.
             host = self.raft.status().address.rpartition(":")[0]
         return host
 
@@ -279,7 +293,9 @@ class Server:
             _log.warning("%s", self._exposure)
 
     def _known_members(self) -> list[tuple[str, str]]:
-        """Return the id and address of each member; until the log names any, those from the arguments."""
+        """Return the id and address of each member, taken from the arguments until the log has a
+        configuration.
+        """
         members = self.raft.status().configuration.servers
         if members:
             return [(one.id, one.address) for one in members]
@@ -305,8 +321,8 @@ def _check_extra() -> None:
         import uvicorn  # noqa: F401
     except ImportError as error:
         raise ConfigError(
-            f"a server for clients needs more packages ({error.name} is missing): pip install "
-            f"'pyraft-consensus[server]'"
+            f"the HTTP server requires the package {error.name}, which is not installed: pip install "
+            "'pyraft-consensus[server]'"
         ) from error
 
 
@@ -329,36 +345,39 @@ def _http_server(app: App, renewal: Renewal) -> uvicorn.Server:
         timeout_graceful_shutdown=_CANCEL_SECONDS,
     )
     config.load()
-    config.ssl = renewal.context()  # older versions take only names of files
+    config.ssl = renewal.context()  # Older versions of uvicorn accept only file names in the constructor.
     return uvicorn.Server(config)
 
 
 def _check_kinds(tls: object, rights: object, insecure: object) -> None:
-    """Refuse what looks like an answer to who may come in, and is none."""
+    """Reject security arguments of the wrong type, which could otherwise leave the port unprotected."""
     from ..transport.tls import Tls
 
     if tls is not None and not isinstance(tls, Tls):
-        raise ConfigError(f"tls is {type(tls).__name__} and not a pyraft.transport.Tls: use Tls.from_files")
+        raise ConfigError(f"tls must be a pyraft.transport.Tls, got {type(tls).__name__}: use Tls.from_files")
     if rights is not None and not isinstance(rights, Rights):
         raise ConfigError(
-            f"rights is {type(rights).__name__} and not a pyraft.server.Rights: use Rights.load"
+            f"rights must be a pyraft.server.AccessList, got {type(rights).__name__}: use AccessList.load"
         )
-    if insecure not in (True, False, None):  # a text out of the environment, mostly
+    if insecure not in (True, False, None):  # Usually a string from an environment variable.
         raise ConfigError(
-            f"insecure={insecure!r:.80} is neither True nor False, and would let everybody in as any text does"
+            f"insecure must be True or False, got {insecure!r:.80}; any non-empty string would allow "
+            "unauthenticated access"
         )
 
 
 def _check_closed(host: str, clients: str, tls: Tls | None, rights: Rights | None, insecure: bool) -> None:
     if rights is not None and tls is None and rights.needs_certificates:
         raise ConfigError(
-            "rights name certificates alone, and without tls nobody can show one: use tls, or tokens"
+            "the access list contains only certificates, which clients cannot present without TLS: pass "
+            "tls= or add tokens"
         )
     if is_of_this_machine(host) or tls is not None or rights is not None or insecure:
         return
     raise ConfigError(
-        f"clients={clients!r} would let everybody on the network read and change everything: use tls, or rights for "
-        f"tokens, or an address of this machine alone; or say insecure=True if something in front keeps strangers out"
+        f"clients={clients!r} would let anyone on the network read and change all data. Enable TLS (tls=), "
+        "require tokens (rights=), or listen on a loopback address. If a proxy or firewall restricts "
+        "access, pass insecure=True"
     )
 
 
@@ -370,6 +389,6 @@ def _listen(host: str, port: int, clients: str) -> socket.socket:
         return socket.create_server((host, port), family=family, backlog=1024)
     except OSError as error:
         raise TransportError(
-            f"cannot listen on {clients}: {error.strerror or error}. If another program has the port, "
-            f"`ss -ltnp 'sport = :{port}'` names it: stop it, or choose another address"
+            f"cannot listen on {clients}: {error.strerror or error}. If another process is using the port, "
+            f"find it with `ss -ltnp 'sport = :{port}'` and stop it, or choose another address"
         ) from error

@@ -59,7 +59,7 @@ def exposure(tls: Tls | None, rights: Rights | None, address: str) -> str | None
 
 
 class MemberPortFilter:
-    """Reject callers whose certificate the token file lists with the read or write right.
+    """A filter that rejects callers whose certificate the token file lists with the read or write right.
 
     A member's own certificate may be listed too, for example so that a monitoring job on its host can use it.
     Rejecting it could cost the cluster its quorum, so a certificate that is recognizably a member's passes.

@@ -1,7 +1,7 @@
-"""Hands orders to whoever leads, and again to the next one while it is certain that nobody has begun them.
+"""Forward proposals to the leader, retrying with the next leader only if they were certainly not applied.
 
-One thread.  What comes while some are on their way goes with the next question, so that many clients of a follower
-cost its leader few of them.
+One thread does the forwarding. Proposals that arrive while RPCs are in flight are batched into the next RPC,
+so many clients on a follower cost the leader only a few RPCs.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from ...store.codec import pack, unpack
 from .proposals import MOVED, UNKNOWN, VERSION, Order, Outcome, kind_of
 
 _PAUSE_SECONDS = 0.02
-"""Between two looks for a leader."""
+"""Seconds between attempts to find a leader."""
 _PROBE_SECONDS = 1.0
 _MOST_UNDER_WAY = 4
-"""Questions with commands; and as many with changes of members, which may take minutes."""
+"""RPCs in flight per queue. Membership changes can take minutes, so they have a queue of their own."""
 _MOST_ORDERS = 512
 _MOST_BYTES = 2 * 1024 * 1024
-"""Of the orders in one question; a single one may be larger."""
+"""Limit on the total size of the proposals in one RPC. A single proposal may be larger."""
 _MOST_WAITING_BYTES = 64 * 1024 * 1024
 
 
 class Job:
-    """An order, until when it is of use, and who waits for its outcome."""
+    """A proposal with its deadline and the future that receives its outcome."""
 
     __slots__ = ("deadline", "future", "order")
 
@@ -46,11 +46,11 @@ class Job:
 
     @property
     def size(self) -> int:
-        """About how many bytes it has."""
+        """The approximate size in bytes."""
         return 64 + sum(len(field) for field in self.order if isinstance(field, bytes | str))
 
     def finish(self, outcome: Outcome) -> None:
-        """Tell who waits."""
+        """Complete the future with the outcome's result or error."""
         try:
             self.future.try_set_result(outcome.result())
         except Exception as error:
@@ -58,7 +58,7 @@ class Job:
 
 
 class _Lane:
-    """Orders that may have to wait for each other, and never for those of another lane."""
+    """A queue of proposals, which may wait for each other but never for those of another queue."""
 
     __slots__ = ("most_together", "under_way", "waiting")
 
@@ -72,7 +72,7 @@ class _Lane:
         return bool(self.waiting) and len(self.under_way) < _MOST_UNDER_WAY
 
     def next_batch(self) -> list[Job]:
-        """The oldest ones, which are under way from now on."""
+        """Remove a batch of the oldest waiting proposals, mark it as in flight, and return it."""
         count, size = 0, 0
         for job in self.waiting[: self.most_together]:
             size += job.size
@@ -100,10 +100,15 @@ class _Stop:
 
 
 class Forwarder:
-    """Owns the thread.  ``put`` may be called from any other one, and never blocks."""
+    """The forwarding thread. ``put`` may be called from any thread and never blocks."""
 
     def __init__(self, raft: Raft, runtime: Runtime, name: str, do_here: Callable[[Job], None]) -> None:
-        """Start the thread.  ``do_here`` begins a job on this server, and puts it back if it does not lead."""
+        """Start the thread.
+
+        Args:
+            do_here: A function that executes a proposal locally, and queues it again if this server is no
+                longer the leader.
+        """
         self._raft = raft
         self._runtime = runtime
         self._do_here = do_here
@@ -114,12 +119,13 @@ class Forwarder:
         self._bytes = 0
         self._is_stopping = False
         self._not_before = 0.0
-        self._known = ""  # the leader that has answered a question: a Go server cannot
+        # The leader that is known to accept forwarded proposals. A hashicorp/raft server does not.
+        self._known = ""
         self._is_probing = False
         self._task: Task = runtime.spawn(name, self._run)
 
     def put(self, job: Job) -> None:
-        """Have ``job`` done by the leader."""
+        """Queue a proposal for the leader, or fail it if the queue is full."""
         with self._lock:
             has_room = self._bytes + job.size <= _MOST_WAITING_BYTES
             self._bytes += job.size if has_room else 0
@@ -127,15 +133,18 @@ class Forwarder:
             self._inbox.put(job)
         else:
             job.future.try_set_exception(
-                NotAppliedError("too much waits for a leader here: nothing was changed, try again later")
+                NotAppliedError(
+                    "too many commands on this server are waiting for a leader. Nothing was changed; retry "
+                    "later"
+                )
             )
 
     def stop(self) -> None:
-        """End the thread; who waits is told."""
+        """Stop the thread and fail all pending proposals."""
         self._inbox.put(_Stop())
         self._task.join(5.0)
 
-    # -- the thread ------------------------------------------------------------------------------
+    # -- forwarding thread -----------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
@@ -165,7 +174,7 @@ class Forwarder:
         return soonest
 
     def _take(self, until: float | None) -> None:
-        """Take in what has come, waiting for it at most ``until``."""
+        """Process all queued events, waiting for the first one no later than ``until``."""
         event = self._inbox.take(until)
         now = self._runtime.now()
         while event is not None:
@@ -191,11 +200,11 @@ class Forwarder:
         now = self._runtime.now()
         late = [job for job in self._all_waiting() if job.deadline <= now]
         if late:
-            why = "; ".join(self._raft.status().problems) or "try again"
+            why = "; ".join(self._raft.status().problems) or "retry the request"
             for job in late:
                 self._forget(job)
                 job.future.try_set_exception(
-                    NotAppliedError(f"no leader took it in time, and nothing was changed: {why}")
+                    NotAppliedError(f"no leader accepted the request in time, and nothing was changed: {why}")
                 )
             for lane in self._lanes:
                 lane.waiting = [job for job in lane.waiting if job.deadline > now]
@@ -208,7 +217,7 @@ class Forwarder:
             self._bytes -= job.size
 
     def _send(self) -> None:
-        """Hand a batch of each lane to the leader if one is known."""
+        """Send one batch from each queue to the leader, if a leader is known."""
         if self._is_stopping or self._runtime.now() < self._not_before:
             return
         lanes = [lane for lane in self._lanes if lane.waiting]
@@ -218,7 +227,8 @@ class Forwarder:
         if leader is None:
             self._not_before = self._runtime.now() + _PAUSE_SECONDS
         elif leader == self._id:
-            self._not_before = self._runtime.now() + _PAUSE_SECONDS  # for what comes back
+            # Back off in case the proposals are queued again.
+            self._not_before = self._runtime.now() + _PAUSE_SECONDS
             for job in self._take_all_waiting():
                 self._do_here(job)
         elif leader != self._known:
@@ -242,13 +252,13 @@ class Forwarder:
         try:
             question = pack([VERSION, "do", [job.order for job in jobs]])
             answer = self._raft.ask(leader, question, max(patience, 0.001))
-        except RaftError as error:  # it is shut down, or the order is none that can be sent
+        except RaftError as error:  # The server is shut down, or a proposal cannot be encoded or sent.
             answer = RaftFuture(self._runtime)
             answer.try_set_exception(error)
         answer.add_done_callback(lambda _: self._inbox.put(_Answered(lane, jobs, answer)))
 
     def _probe(self, leader: str) -> None:
-        """Find out if ``leader`` takes questions, before one that changes something is sent."""
+        """Check that ``leader`` supports application RPCs before sending one that changes state."""
         if not self._is_probing:
             self._is_probing = True
             answer = self._raft.ask(leader, b"", _PROBE_SECONDS)
@@ -260,7 +270,10 @@ class Forwarder:
         if error is None:
             self._known = event.leader
         elif isinstance(error, UnsupportedProtocolError):
-            text = f"{event.leader} leads and takes no commands of clients from other members: {error}"
+            text = (
+                f"the leader {event.leader} does not accept client commands forwarded by other members: "
+                f"{error}"
+            )
             for job in self._take_all_waiting():
                 job.future.try_set_exception(UnsupportedProtocolError(text))
         else:
@@ -282,7 +295,7 @@ class Forwarder:
             self._not_before = self._runtime.now() + _PAUSE_SECONDS
 
     def _outcomes(self, event: _Answered) -> list[Outcome]:
-        """One for each job, whatever came back."""
+        """Return one outcome per proposal, even if the RPC failed or its response is malformed."""
         error = event.answer.exception()
         if error is not None:
             self._known = ""
@@ -290,21 +303,23 @@ class Forwarder:
         if isinstance(error, NotDeliveredError):
             return [Outcome(MOVED, str(error))] * count
         if isinstance(error, TransportError | UnsupportedProtocolError):
-            return [Outcome(UNKNOWN, f"it may have been done, or may still be: {error}")] * count
-        if error is not None:  # it was not even sent
+            return [Outcome(UNKNOWN, f"the request may have been applied, or may still be: {error}")] * count
+        if error is not None:  # The RPC was never sent.
             return [Outcome(kind_of(error), str(error))] * count
         try:
             outcomes = [Outcome(int(kind), data) for kind, data, *_ in unpack(event.answer.result())]
         except (RaftError, TypeError, ValueError) as error:
-            return [Outcome(UNKNOWN, f"the leader answered something else ({error})")] * count
+            return [Outcome(UNKNOWN, f"failed to decode the leader's response: {error}")] * count
         if len(outcomes) != count:
-            return [Outcome(UNKNOWN, "the leader answered for others")] * count
+            return [Outcome(UNKNOWN, "the leader's response has the wrong number of results")] * count
         return outcomes
 
 
 def _stopped() -> RaftError:
-    return NotAppliedError("the server is shutting down, and nothing was changed: ask another one")
+    return NotAppliedError("the server is shutting down. Nothing was changed; retry on another member")
 
 
 def _unknown() -> RaftError:
-    return OutcomeUnknownError("no answer came in time: it may have been done, or may still be")
+    return OutcomeUnknownError(
+        "timed out waiting for a response: the request may have been applied, or may still be"
+    )

@@ -1,7 +1,7 @@
-"""Takes requests of clients on any member: commands go to the leader, reads are served here.
+"""Accept client requests on any member: forward commands to the leader and serve reads locally.
 
-Requests in, futures out.  No socket, no clock and no thread but through the ``Runtime``, so that all of it runs in the
-simulator; HTTP is a thin shell around it (app.py).
+The gateway takes requests and returns futures. It opens no sockets and gets its clocks and threads from the
+``Runtime``, so it also runs in the simulator. The HTTP API in ``http/app.py`` is a thin layer on top of it.
 """
 
 from __future__ import annotations
@@ -36,24 +36,27 @@ from .tracing import Tracing
 T = TypeVar("T")
 
 _TOGETHER_SECONDS = 0.1
-"""So long a question to a member is one for all who want to know the same: members take few at a time."""
+"""Seconds during which concurrent ``who`` calls share one RPC, because a member serves few RPCs at a time."""
 CHANGES = ("add", "add-nonvoter", "join", "demote", "remove", "lead")
-"""What can be ordered of members."""
+"""The verbs that ``Gateway.change`` accepts."""
 
 
 class Gateway:
-    """What clients may ask of one member.  Its methods never block, and may be called from any thread.
+    """The client-facing operations of one member, independent of HTTP.
 
-    There is one for each thing that can be asked, and one for its answer, so they are many.
+    The methods never block and may be called from any thread.
 
     Attributes:
-        raft: the server.
-        fsm: its state machine.
-        store: that, or the one inside, if it is a ``Store``; else None.
-        transfers: of backups.
-        overview: for people who look.
-        requests: how many there were, for metrics.
-        tracing: of commands; None unless the program has set up OpenTelemetry before.
+        raft: The Raft server.
+        fsm: The server's state machine.
+        store: The key-value store, if the state machine is a ``Store`` or wraps one in ``Sessions``;
+            otherwise None.
+        transfers: The backup uploads and downloads over HTTP. Set by the first ``App`` that serves this
+            gateway, and None until then.
+        overview: The cluster overview that the dashboard displays.
+        requests: The request counters that ``/metrics`` exports.
+        tracing: The command tracer, or None unless the application set up OpenTelemetry before creating the
+            gateway.
     """
 
     def __init__(
@@ -65,12 +68,17 @@ class Gateway:
         runtime: Runtime | None = None,
         directory: str | None = None,
     ) -> None:
-        """Begin to answer other members.
+        """Create the gateway and start serving RPCs from the gateways of other members.
 
         Args:
-            about: what others may know of this member beside its state, as where its clients go, and ``problems``;
-                ``joins``: it asks to become a member.
-            directory: where a backup is kept while it comes in; None = where the system has temporary files.
+            raft: The Raft server. The gateway installs its own handler with ``Raft.answer_with``.
+            fsm: The server's state machine.
+            about: A function that returns additional fields for ``describe``, such as ``clients`` (the client
+                address) and ``problems``. The field ``joins`` is true while this server is waiting to join a
+                cluster.
+            runtime: The source of clocks and threads. Defaults to real ones.
+            directory: The directory that holds a backup during its upload. Defaults to the system's temporary
+                directory.
         """
         self.raft = raft
         self.fsm = fsm
@@ -83,9 +91,9 @@ class Gateway:
         self._id = raft.status().id
         tracer = find_tracer()
         self.tracing = None if tracer is None else Tracing(tracer, raft, self._runtime)
-        # The latest question to each member.
+        # The start time and future of the latest ``who`` RPC to each member.
         self._who: dict[str, tuple[float, RaftFuture[dict[str, Any]]]] = {}
-        # The epoch in which the latest read index that was answered had been asked for, and when.
+        # The epoch and the time at which the latest successful read index was requested.
         self._confirmed = 0, -inf
         self._sessions = (
             SessionOrders(raft, fsm, self._runtime, self.index) if isinstance(fsm, Sessions) else None
@@ -97,7 +105,7 @@ class Gateway:
         raft.answer_with(self._answer)
 
     def close(self) -> None:
-        """Tell who waits that nothing more comes, and end the thread."""
+        """Stop serving other members, fail the requests that wait to be forwarded, and stop the threads."""
         self.raft.answer_with(None)
         self.overview.close()
         self._forwarder.stop()
@@ -106,16 +114,24 @@ class Gateway:
         if self._sessions is not None:
             self._sessions.stop()
 
-    # -- for clients -----------------------------------------------------------------------------
+    # -- client requests -------------------------------------------------------------------------
 
     def apply(self, command: bytes, timeout: float = 10.0, ttl: float = 0.0) -> RaftFuture[Any]:
-        """Have the cluster apply ``command``; the future has its answer once it is committed.
-
-        It fails with what the state machine raised; NotAppliedError if repeating is safe, OutcomeUnknownError if not.
+        """Submit a command to the leader and return a future for the state machine's result.
 
         Args:
-            timeout: how long to look for a leader, and to wait for one elsewhere.
-            ttl: more than 0 = what the command binds to a session goes after so many seconds.
+            command: The command to apply.
+            timeout: Seconds to wait for a leader to be known, and for the response if the command is
+                forwarded.
+            ttl: If greater than 0, the command gets a session of its own, so its ephemeral keys expire after
+                this many seconds.
+
+        Raises:
+            NotAppliedError: Through the future, if the command was not applied and is safe to retry.
+            OutcomeUnknownError: Through the future, if the command may have been applied or may still be.
+            CommandFailedError: Through the future, if the state machine raised an exception.
+            UnsupportedProtocolError: If ``ttl`` is given and the state machine is not wrapped in
+                ``Sessions``.
         """
         if ttl:
             self._check_sessions()
@@ -123,7 +139,12 @@ class Gateway:
         return self._order(["apply", command], timeout)
 
     def open_session(self, ttl: float, timeout: float = 10.0) -> RaftFuture[Opened]:
-        """Open a session that ends once nobody has heard of its client for ``ttl`` seconds."""
+        """Open a session that expires when its client has sent nothing for ``ttl`` seconds.
+
+        Returns:
+            A future for the session's id and the maximum size of its commands. It fails like the future of
+            ``apply``.
+        """
         self._check_sessions()
         most = self.raft.config.max_command_bytes - EXTENSION_BYTES
         return self._then(self._order(["open", float(ttl)], timeout), lambda id: Opened(id, most))
@@ -136,28 +157,38 @@ class Gateway:
         commands: Sequence[bytes | tuple[bytes, float]] = (),
         timeout: float = 10.0,
     ) -> RaftFuture[Answers]:
-        """Have commands applied once each and in order; none of them = a sign of life.
+        """Apply a session's commands exactly once and in order, or send a keepalive if there are none.
 
         Args:
-            number: of the first one; they are counted from 1 on.
-            answered_below: the client has the answers of those before.
-            commands: bytes, or those and the ttl of a session of the command's own.
+            session: The session id.
+            number: The sequence number of the first command. A session's commands are numbered from 1.
+            answered_below: The client has received the results of all commands with a lower sequence number.
+            commands: Each command as bytes, or as ``(bytes, ttl)`` to give it a session of its own.
+            timeout: As for ``apply``.
 
-        The future may have fewer answers than there are commands, but one at least: send the others again.
+        Returns:
+            A future for the encoded results. It may hold fewer results than there were commands, but at least
+            one. The caller must resend the remaining commands.
         """
         request = pack_request(number, answered_below, commands) if commands else b""
         return self.do_packed(session, request, timeout)
 
     def do_packed(self, session: int, request: bytes, timeout: float = 10.0) -> RaftFuture[Answers]:
-        """As ``do``, with what a client has packed; b"" = a sign of life."""
+        """Like ``do``, but take the request as the client encoded it. An empty request is a keepalive."""
         self._check_sessions()
         return self._then(self._order(["do", session, request], timeout), lambda found: Answers(*found))
 
     def end_session(self, session: int, timeout: float = 10.0, ttl: float = 0.0) -> RaftFuture[None]:
-        """End a session for its client.  Fails with SessionEndedError if it is over already.
+        """Close a session on behalf of its client.
 
         Args:
-            ttl: with which it was opened; 0 = with any.
+            session: The session id.
+            timeout: As for ``apply``.
+            ttl: The TTL that the session was opened with, which guards against a reused id. 0 skips the
+                check.
+
+        Raises:
+            SessionEndedError: Through the future, if the session has already ended.
         """
         self._check_sessions()
         return self._then(self._order(["end", session, float(ttl)], timeout), lambda _: None)
@@ -165,11 +196,11 @@ class Gateway:
     def _check_sessions(self) -> None:
         if self._sessions is None:
             raise UnsupportedProtocolError(
-                "there are no sessions around the state machine here: put pyraft.store.Sessions(...) around it"
+                "this server's state machine does not support sessions: wrap it in pyraft.store.Sessions(...)"
             )
 
     def _then(self, future: RaftFuture[Any], make: Callable[[Any], T]) -> RaftFuture[T]:
-        """What ``make`` makes of the result."""
+        """Return a future for ``make(result)`` that fails if ``future`` fails."""
         made: RaftFuture[T] = RaftFuture(self._runtime)
 
         def finish(_: object) -> None:
@@ -180,16 +211,26 @@ class Gateway:
         return made
 
     def change(self, verb: str, id: str, address: str = "", timeout: float = 30.0) -> RaftFuture[Any]:
-        """Change the members; ``verb`` is one of ``CHANGES``.  It fails if there is no such member."""
+        """Change the membership or transfer leadership, and return a future for the outcome.
+
+        Args:
+            verb: One of "add", "add-nonvoter", "join", "demote", "remove" and "lead".
+            id: The id of the server concerned.
+            address: The server's member address. Required only for a server that is not a member yet.
+            timeout: As for ``apply``.
+
+        Raises:
+            ConfigError: If ``verb`` is unknown; through the future, if there is no such member.
+        """
         if verb not in CHANGES:
-            raise ConfigError(f"members cannot be told to {verb!r}: use one of {', '.join(CHANGES)}")
+            raise ConfigError(f"unknown membership change {verb!r}: use one of {', '.join(CHANGES)}")
         future = self._order(["members", verb, id, address], timeout)
         return self._unless_gone(future, id, self._runtime.now() + timeout) if verb == "remove" else future
 
     def _unless_gone(self, removed: RaftFuture[Any], id: str, deadline: float) -> RaftFuture[Any]:
-        """``removed``; or, if nobody knows what became of that, whether there is such a member.
+        """Return the outcome of a removal, resolving an unknown outcome from the committed configuration.
 
-        A leader that removes itself ends, and often before its answer gets out.
+        A leader that removes itself shuts down, often before it has sent its response.
         """
         future: RaftFuture[Any] = RaftFuture(self._runtime)
 
@@ -218,26 +259,34 @@ class Gateway:
         return future
 
     def index(self) -> int:
-        """No answer that was given here is of a later index."""
+        """Return an upper bound on the log index of every result that this member has returned."""
         return self.raft.commit_index if self.store is None else self.store.index
 
     @property
     def epoch(self) -> int:
-        """Another number once the state is replaced: a read counts if it is the same as before ``refresh``."""
+        """A number that changes whenever a snapshot or a backup replaces the state.
+
+        A read is valid only if the epoch after the read equals the epoch before ``refresh``.
+        """
         return self.fsm.epoch if isinstance(self.fsm, Sessions | Store) else 0
 
     def refresh(self, max_age: float = 0.0, timeout: float = 10.0, seen: int = 0) -> RaftFuture[None]:
-        """Done once our state machine holds all that was acknowledged ``max_age`` seconds before this call.
+        """Return a future that resolves once the local state machine is recent enough for a read.
 
-        Served at once if a read index was asked for within that time, or if it is infinite.  Fails as
-        ``Raft.read_index`` does; one of infinite age is served, too, if nobody confirms it.
+        The state machine then contains every write that was acknowledged at least ``max_age`` seconds before
+        this call. The future resolves immediately if a read index requested within that time has succeeded,
+        or if ``max_age`` is infinite. Otherwise it fails like ``Raft.read_index``.
 
         Args:
-            seen: and what it was at this index: time does not run backwards for who asks several members, but where
-                nobody can confirm that and any age will do.
+            max_age: The acceptable staleness in seconds. 0 gives a linearizable read. With infinity, the
+                future succeeds even if no leader confirms the read.
+            timeout: Seconds to wait for the read index.
+            seen: The highest index that the client has seen. The state must include it, so that reads stay
+                monotonic when the client switches members. The exception is an infinite ``max_age`` when no
+                leader confirms the read.
         """
         future: RaftFuture[None] = RaftFuture(self._runtime)
-        now = self._runtime.through_sleep()  # the others write while this machine sleeps
+        now = self._runtime.through_sleep()  # The other members keep writing while this machine is suspended.
         here = self.raft.applied_index if self.store is None else self.store.index
         epoch = self.epoch
         if seen <= here and (max_age == inf or self._confirmed >= (epoch, now - max_age)):
@@ -253,27 +302,34 @@ class Gateway:
             else:
                 future.try_set_exception(self._explained(error))
 
-        # Who is content with any age is to be answered before his time is over.
+        # A client that accepts any staleness must get its response before its own timeout expires.
         self.raft.read_index(timeout / 2 if max_age == inf else timeout).add_done_callback(confirmed)
         return future
 
     def _explained(self, error: BaseException) -> BaseException:
-        """Of a read that nobody confirmed: what is known to be wrong."""
+        """Return ``error``, with this server's known problems appended if it is a read timeout."""
         why = "; ".join(self.raft.status().problems) if isinstance(error, ReadTimeoutError) else ""
         return ReadTimeoutError(f"{error} {why}") if why else error
 
     def answer_reads(self, reads: Sequence[Any]) -> Answers:
-        """A stored answer for each, from what is here: call it once ``refresh`` is done.
+        """Run reads against the local state machine and return an encoded result for each.
 
-        Reads are ``["get", key]``, ``["list", prefix, after, limit]``, ``["query", question]``, ``["holders", shelf]``
-        and ``["loans", session, ttl, tickets]``, or the first two of it.  The last answers may be missing if they are
-        large, but there is one at least.  Queries run here, and may take long.
+        Call this method after ``refresh`` has completed. Queries run on the calling thread and may be slow.
+        If the results are large, the last ones are omitted, but at least one is returned.
+
+        Args:
+            reads: Each read is ``["get", key]``, ``["list", prefix, after, limit]``, ``["query", query]``,
+                ``["holders", semaphore]``, ``["loans", session]`` or ``["loans", session, ttl, tickets]``.
         """
         answers = answer_reads(self.fsm, reads)
-        return Answers(self.index(), answers)  # an index that is not before any of them
+        return Answers(self.index(), answers)  # Read the index last, so that no result is newer than it.
 
     def who(self, id: str, timeout: float = 1.0) -> RaftFuture[dict[str, Any]]:
-        """What the member ``id`` says of itself: see ``describe``.  Do not change it: others may get the same."""
+        """Return a future for the result of ``describe`` on the member ``id``.
+
+        Concurrent callers may receive the same dictionary, so do not modify it. The future fails like that of
+        ``Raft.ask``.
+        """
         now = self._runtime.now()
         asked_at, asked = self._who.get(id, (-inf, None))
         if asked is not None and not asked.done() and now - asked_at < _TOGETHER_SECONDS:
@@ -295,8 +351,13 @@ class Gateway:
         return future
 
     def compared(self, member: dict[str, Any]) -> dict[str, Any]:
-        """What another member has just said of itself, and how its clock and its tokens differ from ours."""
-        clock, tokens = member.pop("clock", None), member.pop("tokens", None)  # older ones do not say it
+        """Compare a description just received from another member with this member, and return it.
+
+        The dictionary is modified in place: its internal fields are replaced by ``clock_ahead`` (the clock
+        offset in seconds) and ``same_tokens`` (whether both members have the same access list).
+        """
+        # Older versions send neither field.
+        clock, tokens = member.pop("clock", None), member.pop("tokens", None)
         member.pop("joins", None)
         if isinstance(clock, float):
             member["clock_ahead"] = round(clock - self._runtime.wall_time_ns() / 1e9, 1)
@@ -306,14 +367,20 @@ class Gateway:
         return member
 
     def members_index(self) -> int:
-        """Another number, and a greater one, whenever there are other members; 0 = unknown.  Never waits."""
+        """Return the log index of the latest configuration, or 0 if it is unknown.
+
+        The index increases with every membership change.
+        """
         try:
             return self.raft.get_configuration().index
-        except RaftError:  # it is shut down
+        except RaftError:  # The server is shut down.
             return 0
 
     def leader_clients(self) -> str | None:
-        """Where the leader's clients go, "host:port"; None if that is not known yet.  Never waits."""
+        """Return the leader's client address as "host:port", or None if it is not known yet.
+
+        The address is fetched in the background, so the first call after a leader change may return None.
+        """
         leader, term = self.raft.leader_id, self.raft.term
         if leader is None:
             return None
@@ -329,10 +396,10 @@ class Gateway:
         if answer.exception() is None:
             self._leader_clients = leader, _text(answer.result().get("clients"))
         else:
-            self._leader_clients = (None, 0), None  # ask again
+            self._leader_clients = (None, 0), None  # The next call retries.
 
     def describe(self) -> dict[str, Any]:
-        """This member as it sees itself now."""
+        """Return this member's current role, term, log indexes and problems as a JSON-compatible dictionary."""
         status, numbers = self.raft.status(), self.raft.metrics()
         about = self._about()
         for name in ("tokens", "joins"):
@@ -354,7 +421,7 @@ class Gateway:
             "problems": [in_commands(text) for text in (*status.problems, *about.get("problems", ()))],
         }
 
-    # -- orders ------------------------------------------------------------------------------------
+    # -- proposals ---------------------------------------------------------------------------------
 
     def _order(self, order: Order, timeout: float) -> RaftFuture[Any]:
         if self.tracing is not None:
@@ -370,7 +437,7 @@ class Gateway:
         return self.raft.leader_id == self._id
 
     def _begin(self, job: Job) -> None:
-        """Do it here; if another one leads by now, that one gets it."""
+        """Execute a proposal locally, and forward it if this server turns out not to be the leader."""
 
         def done(outcome: Outcome) -> None:
             if outcome.kind == MOVED and self._runtime.now() < job.deadline:
@@ -381,14 +448,15 @@ class Gateway:
         self._do(job.order, done)
 
     def _do(self, order: Order, done: Callable[[Outcome], None]) -> None:
-        """Carry out ``order`` as the leader, and call ``done`` later, once."""
+        """Execute a proposal as the leader, and call ``done`` exactly once with its outcome."""
         try:
             match order:
                 case ["apply" | "keep", bytes(command), *_]:
                     check_command_limits(self.fsm, command)  # An older follower forwards it unchecked.
             match order:
                 case ["apply", bytes(command), *_] if self._sessions is not None:
-                    # Of none, but answered in bytes as those of sessions are.
+                    # The command has no session, but the extension makes the state machine return an encoded
+                    # result, as it does for session commands.
                     log = Log(data=command, extensions=extensions.do())
                     future: RaftFuture[Any] = self.raft.apply_log(log, 0)
                 case ["apply", bytes(command), *_]:
@@ -432,11 +500,11 @@ class Gateway:
                 return demote(raft, id)
             case "remove":
                 return remove(raft, id)
-        if id == self._id:  # as wanted, so that a script may say it twice
+        if id == self._id:  # Already the leader. Succeed, so that the request is idempotent.
             return raft.verify_leader()
         return raft.leadership_transfer(id)
 
-    # -- for other members -------------------------------------------------------------------------
+    # -- RPCs from other members -------------------------------------------------------------------
 
     def _answer(self, question: bytes) -> bytes | RaftFuture[bytes]:
         match unpack(question):
@@ -457,10 +525,10 @@ class Gateway:
                 return pack(None)
             case [1, "join", str(id), str(address), *_]:
                 return self._answer_join(id, address)
-        raise ConfigError("this member does not know that question: is it of an older version?")
+        raise ConfigError("this member does not recognize the request; it may be running an older version")
 
     def _answer_join(self, id: str, address: str) -> RaftFuture[bytes]:
-        """Have the leader take a server in, whoever that is."""
+        """Pass a join request on to the current leader."""
         answer: RaftFuture[bytes] = RaftFuture(self._runtime)
         future = self.change("join", id, address, timeout=60.0)
         future.add_done_callback(lambda _: answer.try_set_result(pack(outcome_of(future))))

@@ -1,7 +1,4 @@
-"""A server with an empty disk wants to be a member: on the leader.
-
-Remove or demote a member on behalf of an HTTP request.
-"""
+"""Membership changes that the leader makes for clients and for joining servers."""
 
 from __future__ import annotations
 
@@ -22,23 +19,28 @@ _ASK_SECONDS = 2.0
 
 
 class TakingIn:
-    """Adds newcomers, and puts one that has lost its disk in its own place.
+    """The leader's handler for join requests, which come from servers with an empty data directory.
 
-    Such a one has forgotten its votes, so it is a new member now.  But an id that was typed twice looks the same:
-    if the member still runs elsewhere, the newcomer is refused, and stays so while the member restarts.  If the whole
-    line was copied, with the address, the one who is reached there says that it does not ask for anything.
+    A member that has lost its disk has forgotten its votes, so it is removed and added again as a new member.
+    A server started with a duplicate id sends the same request, so the leader first contacts the existing
+    member. If that member is running at another address, the request is rejected, and it stays rejected even
+    while the member restarts. If the address was copied too, the server that responds there reports that it
+    is not joining.
     """
 
     def __init__(self, raft: Raft, runtime: Runtime) -> None:
         self._raft = raft
         self._runtime = runtime
-        self._refused: set[tuple[str, str]] = set()  # ids and addresses
+        self._refused: set[tuple[str, str]] = set()  # The (id, address) pairs of rejected servers.
 
     def begin(self, id: str, address: str) -> RaftFuture[Any]:
-        """The future fails as ``add_voter``, with ConfigError if another server with that id runs.
+        """Add or replace the server, and return a future for the outcome.
+
+        The future fails like that of ``Raft.add_voter``, or with ``ConfigError`` if another server is running
+        with this id.
 
         Raises:
-            RaftError: that would do so at once.
+            RaftError: If the request can be rejected immediately.
         """
         member = self._raft.get_configuration().configuration.find(id)
         if member is None:
@@ -58,21 +60,26 @@ class TakingIn:
         return future
 
     def _check_free(self, id: str, address: str) -> None:
-        """A container that is made anew often has another name, and asks from its old address."""
+        """Reject an address that a member already has. A recreated container often has a new name but its old
+        address.
+        """
         for member in self._raft.get_configuration().configuration.servers:
             if member.address == address:
                 raise ConfigError(
-                    f"{address!r} is the address of the member {member.id!r}, and {id!r} wants to join from there: if "
-                    f"it is the same server, start it as {member.id!r} again, also with an empty directory. If that "
-                    f"one is gone for good, call remove_server({member.id!r}) first"
+                    f"cannot add {id!r}: {address!r} is the address of member {member.id!r}. If this is the "
+                    f"same server, restart it with the id {member.id!r}, even if its directory is empty. If "
+                    f"that member is permanently gone, call remove_server({member.id!r}) first"
                 )
 
     def _heard_there(self, there: RaftFuture[bytes], member: Server, future: RaftFuture[Any]) -> None:
-        """Whoever is at the member's own address has said who it is, or nobody has."""
+        """Handle the response from the member's address, which the joining server also claims."""
         error = there.exception()
         if error is not None and not isinstance(error, UnsupportedProtocolError):
             future.try_set_exception(
-                NotAppliedError(f"nobody answers at {member.address!r}, and nothing was changed: {error}")
+                NotAppliedError(
+                    f"failed to reach the joining server at {member.address!r}, so nothing was changed: "
+                    f"{error}"
+                )
             )
         elif error is None and _says_no(there.result()):
             future.try_set_exception(_copied(member))
@@ -82,14 +89,16 @@ class TakingIn:
     def _heard(
         self, error: BaseException | None, member: Server, address: str, future: RaftFuture[Any]
     ) -> None:
-        if error is None or isinstance(error, UnsupportedProtocolError):  # an older one runs as well
+        # UnsupportedProtocolError comes from an older version, which is also a running member.
+        if error is None or isinstance(error, UnsupportedProtocolError):
             self._refuse(member, address, future)
             return
         peer = self._raft.status().peers.get(member.id)
         if peer is not None and peer.last_contact <= self._raft.config.election_timeout:
             future.try_set_exception(
                 NotAppliedError(
-                    f"{member.id!r} was heard at {member.address!r} a moment ago, so nothing was changed: ask again"
+                    f"{member.id!r} responded at {member.address!r} a moment ago, so nothing was changed; "
+                    "retry the request"
                 )
             )
             return
@@ -99,20 +108,21 @@ class TakingIn:
         self._refused.add((member.id, address))
         future.try_set_exception(
             ConfigError(
-                f"{member.id!r} is a member, and runs at {member.address!r}: give the server at {address!r} an id "
-                f"of its own. If it is to take that one's place, call remove_server({member.id!r}) first"
+                f"{member.id!r} is already a member and is running at {member.address!r}: give the server "
+                f"at {address!r} a different id. To replace the existing member, call "
+                f"remove_server({member.id!r}) first"
             )
         )
 
     def _try_to_replace(self, id: str, address: str, future: RaftFuture[Any]) -> None:
         try:
             in_turn(remove(self._raft, id), lambda: self._raft.add_voter(id, address), future)
-        except RaftError as error:  # nobody hears what a callback raises
+        except RaftError as error:  # An exception raised in a callback would not reach the caller.
             future.try_set_exception(error)
 
 
 def _says_no(answer: bytes) -> bool:
-    """Whether the server that gave it does not want to be taken in; an older one does not say."""
+    """Return whether a ``who`` response states that its sender is not joining. Older versions omit the field."""
     try:
         about = unpack(answer)
     except ConfigError:
@@ -122,13 +132,15 @@ def _says_no(answer: bytes) -> bool:
 
 def _copied(member: Server) -> ConfigError:
     return ConfigError(
-        f"{member.id!r} is a member, and runs at {member.address!r}, where the server that asks says that it is, "
-        f"too: was its line copied? Give it an id and an address of its own"
+        f"{member.id!r} is already a member and is running at {member.address!r}, which the joining server "
+        "also claims as its address. If its command line was copied, give it its own id and address"
     )
 
 
 def in_turn(first: RaftFuture[Any], begin: Callable[[], RaftFuture[Any]], both: RaftFuture[Any]) -> None:
-    """Begin a second change once the ``first`` one is done; ``both`` ends as the one that fails, or as the second."""
+    """Start a second change after ``first`` succeeds, and complete ``both`` with the first error or with
+    None.
+    """
 
     def finish(done: Future[Any]) -> None:
         error = done.exception()
@@ -140,14 +152,15 @@ def in_turn(first: RaftFuture[Any], begin: Callable[[], RaftFuture[Any]], both: 
             return
         try:
             begin().add_done_callback(finish)
-        except RaftError as error:  # nobody hears what a callback raises
+        except RaftError as error:  # An exception raised in a callback would not reach the caller.
             both.try_set_exception(error)
 
     first.add_done_callback(go_on)
 
 
-# Clients retry a rejected change until their timeout expires, so the last attempt has almost no time left.  If the
-# leader waited for a voter that is known to be down, that attempt would end with an unknown outcome: hence fail_fast.
+# Clients retry a rejected change until their timeout expires, so the last attempt has almost no time left. If
+# the leader waited for a voter that is known to be down, that attempt would end with an unknown outcome. The
+# two functions below therefore set fail_fast.
 
 
 def remove(raft: Raft, id: str) -> IndexFuture[None]:

@@ -1,7 +1,7 @@
-"""What members tell each other's gateways over ``Raft.ask``: orders for the leader, and what became of them.
+"""The proposals that gateways forward to the leader over ``Raft.ask``, and their outcomes.
 
-``[1, "do", [order, ...]]`` is answered ``[outcome, ...]``, ``[1, "who"]`` with what the member says of itself.  All
-of it is msgpack; unknown fields at the end are ignored.
+The response to ``[1, "do", [proposal, ...]]`` is ``[outcome, ...]``, and the response to ``[1, "who"]`` is
+the member's description of itself. All messages are msgpack. Receivers ignore unknown trailing fields.
 """
 
 from __future__ import annotations
@@ -26,45 +26,61 @@ from ...store.codec import pack, pack_answer, pack_refusal, read_answer
 
 VERSION = 1
 MOST_ANSWER_BYTES = 15 << 20
-"""Of the outcomes of several orders; ``Raft.ask`` carries a little more."""
+"""Limit on the total size of the outcomes in one response. The limit of ``Raft.ask`` is slightly higher."""
 
 Order = list[Any]
-"""``["apply", command]``; ``["keep", command, ttl]`` for one with a session of its own; ``["open", ttl]``,
-``["do", session, request]`` and ``["end", session, ttl]`` of clients with sessions;
-``["members", verb, id, address]``."""
+"""A request for the leader, in its wire format:
+
+- ``["apply", command]``: a command without a session.
+- ``["keep", command, ttl]``: a command with a session of its own.
+- ``["open", ttl]``, ``["do", session, request]`` and ``["end", session, ttl]``: requests of a client session.
+- ``["members", verb, id, address]``: a membership change or a leadership transfer.
+"""
 
 ANSWERED, MOVED, REFUSED, UNKNOWN, WRONG, FAILED, TOO_LARGE, WRONG_COMMAND, NOT_HANDED_OVER = range(9)
-"""Kinds of outcomes: the state machine's answer; another server leads; safe to repeat; may still be done; the order
-makes no sense; something else that says so; no entry of the log may be so large; ``[number, is_too_large, text]`` of
-a command that makes no sense, and nothing was done; the leader is still the same."""
+"""The kinds of outcome. The numbers are part of the wire format:
+
+0. Success. The data is the state machine's encoded result.
+1. This server is not the leader, and nothing was applied.
+2. The proposal was not applied and is safe to retry.
+3. The proposal may have been applied, or may still be.
+4. The proposal is invalid.
+5. Any other failure.
+6. The command exceeds the maximum size of a log entry.
+7. A session command is invalid, and nothing was applied. The data is ``[number, is_too_large, text]``.
+8. The leadership transfer failed, and the leader is unchanged.
+"""
 
 
 class NotFoundError(ConfigError):
-    """There is no such member."""
+    """The request names a server that is not a member."""
 
 
 class WrongCommandError(ConfigError):
-    """A command of a session can never be applied, and nothing that came with it was.
+    """A session command can never be applied, so its entire batch was rejected.
 
     Attributes:
-        number: its number in the session.
-        is_too_large: else it makes no sense to the state machine.
+        number: The command's sequence number in the session.
+        is_too_large: True if the command is too large, False if the state machine considers it invalid.
     """
 
     def __init__(self, number: int, is_too_large: bool, text: str) -> None:
-        super().__init__(f"command {number} can never be applied, and none that came with it was: {text}")
+        super().__init__(f"command {number} can never be applied, so its entire batch was rejected: {text}")
         self.number = number
         self.is_too_large = is_too_large
 
 
 class Outcome(NamedTuple):
-    """What became of an order, so that it can travel."""
+    """The result of a proposal, in a form that can be sent to another member."""
 
     kind: int
     data: Any
 
     def result(self) -> Any:
-        """The value; or the error that fits is raised, never one of ``MOVED``."""
+        """Return the decoded result, or raise the error that corresponds to ``kind``.
+
+        ``NOT_LEADER`` is raised as ``NotAppliedError``, never as ``NotLeaderError``.
+        """
         if self.kind == ANSWERED:
             return read_answer(self.data)
         if self.kind == WRONG_COMMAND:
@@ -87,12 +103,17 @@ _NO_MEMBER = "there is no member "
 
 
 def no_member(id: str) -> NotFoundError:
-    """The error for an order about one that is not there."""
+    """Return the error for an unknown member.
+
+    The text is part of the protocol: the forwarding member recognizes it and responds with 404.
+    """
     return NotFoundError(f"{_NO_MEMBER}{id!r}")
 
 
 def outcome_of(done: RaftFuture[Any], is_stored_answer: bool = False) -> Outcome:
-    """What a finished future of the library's says, for whoever gave the order."""
+    """Convert a completed future to an outcome. ``is_stored_answer`` means that its result is already
+    encoded.
+    """
     error = done.exception()
     if error is None and is_stored_answer:
         return Outcome(ANSWERED, done.result())
@@ -104,14 +125,20 @@ def outcome_of(done: RaftFuture[Any], is_stored_answer: bool = False) -> Outcome
 
 
 def pack_outcomes(outcomes: Sequence[Outcome]) -> bytes:
-    """One answer for all.  What makes it too large is left out: clients with sessions ask for it again."""
+    """Encode outcomes as one response.
+
+    A result that exceeds the size limit is replaced by ``UNKNOWN``. A client with a session retries and
+    receives the stored result.
+    """
     fitting: list[Outcome] = []
     size = 0
     for outcome in outcomes:
         more = len(outcome.data) if isinstance(outcome.data, bytes | str) else 0
         if size + more > MOST_ANSWER_BYTES:
             outcome, more = (
-                Outcome(UNKNOWN, "it was done, and its answer is too large for the way here"),
+                Outcome(
+                    UNKNOWN, "the command was applied, but its result is too large to forward from the leader"
+                ),
                 0,
             )
         size += more
@@ -120,7 +147,7 @@ def pack_outcomes(outcomes: Sequence[Outcome]) -> bytes:
 
 
 def kind_of(error: BaseException) -> int:
-    """What ``error`` of the library's means for an order that was given to this server."""
+    """Return the kind of outcome for an error that a proposal raised on this server."""
     match error:
         case NotLeaderError() | LeadershipTransferInProgressError():
             return MOVED

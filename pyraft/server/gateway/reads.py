@@ -1,4 +1,4 @@
-"""Many reads at once, from the state machine here."""
+"""Run a batch of reads against the local state machine."""
 
 from __future__ import annotations
 
@@ -10,31 +10,32 @@ from ...fsm import FSM
 from ...store import Sessions, Store, answer_query, pack_answer, pack_refusal
 
 NO_STORE = (
-    "the cluster has a state machine of its own, and no keys, locks or queues: use call() or apply() of a Client, or "
-    "POST /v1/apply"
+    "the cluster runs a custom state machine, so it has no keys, locks or queues: use Client.call(), "
+    "Client.apply() or POST /v1/apply"
 )
 MOST_READS = 1024
 _MOST_BYTES = 4 << 20
-"""Of the answers to one request; the client asks for the rest."""
+"""Limit on the total size of the results in one response. The client requests the remaining ones again."""
 _PAGE_BYTES = 1 << 20
 _MOST_KEYS = 10_000
 
 
 def check_reads(reads: Any) -> list[Any]:
-    """Look at what a client sent.
+    """Validate the list of reads that a client sent, and return it.
 
     Raises:
-        ConfigError, CommandTooLargeError: it is no list of reads, or too long.
+        ConfigError: If ``reads`` is not a list, or is empty.
+        CommandTooLargeError: If there are too many reads.
     """
     if not isinstance(reads, list) or not reads:
-        raise ConfigError("there is nothing to read: send a list of reads")
+        raise ConfigError("the request must contain a non-empty list of reads")
     if len(reads) > MOST_READS:
-        raise CommandTooLargeError(f"{len(reads)} reads came at once: send {MOST_READS} at most")
+        raise CommandTooLargeError(f"a request may contain at most {MOST_READS} reads, got {len(reads)}")
     return reads
 
 
 def answer_reads(fsm: FSM, reads: Sequence[Any]) -> list[bytes]:
-    """A stored answer for each, of one that makes no sense too; the last ones may be missing for want of room."""
+    """Return an encoded result or error for each read, omitting those beyond the size limit."""
     answers: list[bytes] = []
     size = 0
     for read in reads:
@@ -47,7 +48,7 @@ def answer_reads(fsm: FSM, reads: Sequence[Any]) -> list[bytes]:
 
 
 def is_query(read: Any) -> bool:
-    """Whether code of the user's answers it, which may take long."""
+    """Return whether ``read`` is a query, which runs application code and may be slow."""
     return (
         isinstance(read, list | tuple) and len(read) > 1 and read[0] == "query" and isinstance(read[1], bytes)
     )
@@ -68,7 +69,10 @@ def _answer(fsm: FSM, read: Any) -> bytes:
 
 
 def _is_of_another_client(sessions: Sessions, read: Any) -> bool:
-    """Whether somebody asks for the loans of a session that is not his: ids come again in a new cluster."""
+    """Return whether ``read`` requests the grants of a session that does not belong to the client.
+
+    A recreated cluster reuses session ids, so the TTL must match as well.
+    """
     match read:
         case ["loans", int(session), float(ttl), *_]:
             return not sessions.is_open(session, ttl=ttl)
@@ -89,4 +93,4 @@ def _from_store(store: Store, read: Any) -> Any:
             return [list(loan) for loan in store.loans(session) if loan.ticket in tickets]
         case ["loans", int(session), *_]:
             return [list(loan) for loan in store.loans(session)]
-    raise ConfigError("that is no read that this member knows")
+    raise ConfigError("this member does not recognize the read, or its arguments are invalid")

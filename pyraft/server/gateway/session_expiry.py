@@ -1,13 +1,14 @@
-"""Ends the sessions of clients that are silent, while this server leads.
+"""Expire the sessions of inactive clients while this server is the leader.
 
-The state machine has no clock.  Silence is judged here, in memory, in one term, by whoever could listen:
+The state machine has no clock, so the leader measures inactivity in memory, separately for each term:
 
-- A new leader gives every session its whole ttl, from when an entry of its own term is applied.
-- That a session lives is said only if a majority confirmed, after the client had asked, that this server leads, and
-  never while the end of the session is under way.
-- Nothing is said from a state that was restored, until a read index has confirmed it: a backup may be refused yet.
-- An end counts only in an entry of the term in which it was decided.
-- Time in which this process stood still is nobody's silence.
+- A new leader gives every session its full TTL, starting when an entry of the leader's own term is applied.
+- A session is reported as alive only if a quorum confirmed the leadership after the client's request arrived,
+  and never while the session's expiry entry is in flight.
+- Nothing is reported from a restored state until a read index has confirmed it, because a backup may still be
+  rolled back.
+- An expiry takes effect only if its entry has the term in which the expiry was decided.
+- Time during which this process was paused does not count against any session.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ from ...store import Sessions, extensions
 _log = logging.getLogger(__name__)
 
 TICK_SECONDS = 0.2
-"""Between two looks; a session ends that much late at most."""
+"""Seconds between expiry checks, and thus the maximum delay of an expiry."""
 _READY_SECONDS = 5.0
 
 
 class ListeningClock:
-    """Seconds in which this process could hear clients.  Under the keeper's lock."""
+    """A clock that advances only while this process can receive requests. Guarded by the owner's lock."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -40,18 +41,18 @@ class ListeningClock:
         self._woke = runtime.now()
 
     def now(self) -> float:
-        """A look that comes late counts as one that came in time."""
+        """Return the current time, which is at most one tick interval after the latest tick."""
         return self._passed + min(self._runtime.now() - self._woke, TICK_SECONDS)
 
     def tick(self) -> float:
-        """A look begins."""
+        """Start a new tick interval and return the current time."""
         self._passed = self.now()
         self._woke = self._runtime.now()
         return self._passed
 
 
 class _Client:
-    """Whom a session belongs to."""
+    """The TTL of a session and the time of its client's latest activity."""
 
     __slots__ = ("heard", "ttl")
 
@@ -61,12 +62,14 @@ class _Client:
 
     @property
     def until(self) -> float:
-        """When it is silent."""
+        """The time at which the session expires."""
         return self.heard + self.ttl
 
 
 class _Ready(NamedTuple):
-    """An entry of that term is applied here, and the state of that epoch is committed, if there is no error."""
+    """A completed read index. On success, an entry of ``term`` is applied and the state of ``epoch`` is
+    committed.
+    """
 
     term: int
     epoch: int
@@ -74,7 +77,7 @@ class _Ready(NamedTuple):
 
 
 class _Confirmed(NamedTuple):
-    """Whether we led after these had become silent."""
+    """A completed leadership check that started after these sessions had timed out."""
 
     term: int
     silent: list[int]
@@ -82,7 +85,7 @@ class _Confirmed(NamedTuple):
 
 
 class _Ended(NamedTuple):
-    """What became of the end of a session."""
+    """The completed proposal of a session's expiry."""
 
     term: int
     session: int
@@ -94,56 +97,56 @@ class _Stop:
 
 
 class Keeper:
-    """Owns the thread that looks.  ``hear`` and ``is_alive`` may be called from any other one."""
+    """The session expiry thread. ``record_activity`` and ``is_alive`` may be called from any thread."""
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime) -> None:
-        """Start the thread."""
         self._raft = raft
         self._sessions = sessions
         self._runtime = runtime
         self._lock = runtime.lock()
         self._clock = ListeningClock(runtime)
-        self._term = 0  # the one in which we lead and judge; 0 = none
+        self._term = 0  # The term in which this server leads and tracks sessions, or 0.
         self._is_ready = False
-        self._epoch = -1  # of the sessions, the latest that is known to be committed
+        self._epoch = -1  # The latest epoch of the sessions that is known to be committed.
         self._clients: dict[int, _Client] = {}
         self._ending: set[int] = set()
-        self._queue: list[tuple[float, int]] = []  # a heap: not before then a session is silent
-        self._changes = -1  # of the sessions, when they were taken in last
+        self._queue: list[tuple[float, int]] = []  # A heap of (earliest possible expiry, session id).
+        self._changes = -1  # The value of Sessions.changes at the latest synchronization.
         self._id = raft.status().id
         name = f"pyraft-{self._id}-keeper"
         self._inbox: Inbox = runtime.inbox(name)
         self._task: Task = runtime.spawn(name, self._run)
 
     def stop(self) -> None:
-        """End the thread."""
+        """Stop the thread."""
         self._inbox.put(_Stop())
         self._task.join(5.0)
 
     # -- any thread ------------------------------------------------------------------------------
 
     def hear(self, session: int) -> None:
-        """Its client has sent something.  Call it before you do what that asks for."""
+        """Record activity from the session's client. Call this before executing the client's request."""
         if not self._sessions.is_open(session, answered_below=1):
-            return  # it has no client to keep it alive: a command owns it, or a restore closed it
+            return  # No client keeps this session alive: a command owns it, or a restore closed it.
         with self._lock:
             client = self._clients.get(session)
             if client is not None:
                 client.heard = self._clock.now()
 
     def is_alive(self, session: int, answered_below: int = 0, ttl: float = 0.0) -> bool | None:
-        """Whether the session goes on, as ``Sessions.is_open`` says; None: it is not decided yet, or not here.
+        """Return whether the session is open, as ``Sessions.is_open`` does, or None if this server cannot
+        decide yet.
 
-        Only right once this server was confirmed as the leader, after the client had asked.
+        The result is valid only if leadership was confirmed after the client's request arrived.
         """
-        with self._lock:  # else its end could be sent off between two of these looks
+        with self._lock:  # Without the lock, the expiry could be proposed between two of these checks.
             if not self._is_ready or self._term != self._raft.term or session in self._ending:
                 return None
             is_open = self._sessions.is_open(session, answered_below, ttl)
-            # Last: a restore may begin meanwhile.
+            # Check the epoch last, because a restore may have started in the meantime.
             return is_open if self._sessions.epoch == self._epoch else None
 
-    # -- the thread ------------------------------------------------------------------------------
+    # -- expiry thread ---------------------------------------------------------------------------
 
     def _run(self) -> None:
         look_at = self._runtime.now()
@@ -176,7 +179,7 @@ class Keeper:
             self._ask_about(self._silent(now))
 
     def _start_over(self, term: int) -> None:
-        """What was heard in another term is no base for a judgement."""
+        """Discard all tracking, because activity recorded in another term cannot justify an expiry."""
         with self._lock:
             self._term, self._is_ready = term, False
             self._clients, self._ending, self._queue = {}, set(), []
@@ -187,7 +190,7 @@ class Keeper:
         term, epoch = self._term, self._sessions.epoch
         try:
             future = self._raft.read_index(_READY_SECONDS)
-        except RaftError:  # it is shut down
+        except RaftError:  # The server is shut down.
             return
         future.add_done_callback(lambda _: self._inbox.put(_Ready(term, epoch, future)))
 
@@ -195,9 +198,9 @@ class Keeper:
         if event.term != self._term:
             return
         if event.future.exception() is not None or self._raft.term != event.term:
-            if not self._is_ready:  # else ends may be under way, which must not be forgotten
+            if not self._is_ready:  # Once ready, expiries may be in flight, and a reset would forget them.
                 self._start_over(0)
-            return  # the next look asks again
+            return  # The next tick retries.
         with self._lock:
             self._epoch = max(self._epoch, event.epoch)
             self._changes = -1
@@ -205,24 +208,24 @@ class Keeper:
         self._take_in()
 
     def _take_in(self) -> None:
-        """Follow which sessions there are; a new one has all of its ttl."""
+        """Synchronize the tracked sessions with the state machine. A new session gets its full TTL."""
         changes = self._sessions.changes
         if changes == self._changes:
             return
-        self._changes = changes  # first: what changes from here on is seen by the next look
+        self._changes = changes  # Record this first, so that the next tick sees any change made from here on.
         there = self._sessions.open
         with self._lock:
             now = self._clock.now()
             for id in [id for id in self._clients if id not in there]:
                 del self._clients[id]
             for id, ttl in there.items():
-                # A restore can replace a session by another one with the same id.
+                # A restore can replace a session with another one that has the same id.
                 if id not in self._clients or self._clients[id].ttl != ttl:
                     client = self._clients[id] = _Client(ttl, now)
                     heappush(self._queue, (client.until, id))
 
     def _silent(self, now: float) -> list[int]:
-        """Those that were not heard of for their ttl; they are out of the queue."""
+        """Pop and return the sessions that have been inactive for their entire TTL."""
         silent = []
         with self._lock:
             while self._queue and self._queue[0][0] <= now:
@@ -237,12 +240,16 @@ class Keeper:
         return silent
 
     def _ask_about(self, silent: list[int]) -> None:
-        """Without a majority clients get no answers, and may have gone to look for some elsewhere."""
+        """Confirm leadership before expiring sessions.
+
+        A leader without a quorum cannot respond to keepalives, so its clients may have moved to another
+        member.
+        """
         if not silent:
             return
         try:
             future = self._raft.verify_leader()
-        except RaftError:  # it is shut down
+        except RaftError:  # The server is shut down.
             return
         term = self._term
         future.add_done_callback(lambda _: self._inbox.put(_Confirmed(term, silent, future)))
@@ -258,9 +265,9 @@ class Keeper:
                 future.add_done_callback(self._teller(event.term, id, future))
 
     def _end(self, id: int) -> RaftFuture[bytes] | None:
-        """Send off the end of a session, unless its client was heard of meanwhile.
+        """Propose the expiry of a session, unless its client has been active in the meantime.
 
-        What the client sends from here on stands behind that in the log.
+        Any command that the client sends afterward follows the expiry in the log.
         """
         log = Log(extensions=extensions.end_session(id, self._term))
         with self._lock:
@@ -273,29 +280,30 @@ class Keeper:
             self._ending.add(id)
             try:
                 return self._raft.apply_log(log, 0)
-            except RaftError:  # it is shut down
+            except RaftError:  # The server is shut down.
                 return None
 
     def _teller(self, term: int, id: int, future: RaftFuture[bytes]) -> Callable[[object], None]:
         return lambda _: self._inbox.put(_Ended(term, id, future))
 
     def _forget(self, event: _Ended) -> None:
-        """The end was applied, or it never will be.
+        """Resume tracking a session once its expiry has been applied or can no longer be applied.
 
-        The next looks decide anew in any case: a backup that was restored meanwhile may have brought the session back.
+        Tracking resumes in both cases, because a backup restored in the meantime may have brought the session
+        back.
         """
         error = event.future.exception()
         is_known = error is None or isinstance(error, NotAppliedError | AbortedByRestoreError)
         if event.term != self._term or not is_known:
-            return  # nobody knows: the session neither lives nor ends until the next term
+            return  # The outcome is unknown, so the session stays undecided until the next term.
         with self._lock:
             self._ending.discard(event.session)
         self._forgive(event.session)
         if error is None:
-            _log.info("session %d is over: nothing was heard of its client", event.session)
+            _log.info("session %d expired: its client sent no keepalive within the TTL", event.session)
 
     def _forgive(self, id: int) -> None:
-        """Its silence may have been ours."""
+        """Restart the session's TTL, because this server may have been the cause of the inactivity."""
         with self._lock:
             client = self._clients.get(id)
             if client is not None:

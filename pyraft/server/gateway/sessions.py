@@ -1,4 +1,4 @@
-"""What the leader does for clients with sessions: open, commands in order, signs of life, end."""
+"""The leader's handling of client sessions: opening, ordered commands, keepalives and closing."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ VERSION = 1
 SHORTEST_TTL, LONGEST_TTL = 0.1, 86_400.0
 MOST_COMMANDS = 1024
 MOST_BYTES = 1 << 20
-"""Of the commands that are under way for a session, unless there is only one."""
+"""Limit on the total size of a session's commands in flight. A single command may be larger."""
 EXTENSION_BYTES = 64
-"""What a session adds to a command, at most."""
+"""The maximum number of bytes that a session adds to a command's log entry."""
 
 Done = Callable[[Outcome], None]
 
 
 class Opened(NamedTuple):
-    """A new session."""
+    """A newly opened session: its id and the maximum size of a command in bytes."""
 
     id: int
     most_command_bytes: int
@@ -36,20 +36,20 @@ class Opened(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Answers:
-    """Stored answers, for ``read_answer``, and the index that they may be of."""
+    """Encoded results, to be decoded with ``read_answer``, and an upper bound on the log index they reflect."""
 
     index: int
     answers: list[bytes]
 
 
 class _Request(NamedTuple):
-    """Commands with numbers from ``number`` on; each has the ttl of a session of its own, or 0."""
+    """Commands numbered consecutively from ``number``, each with the TTL of its own session or 0 for none."""
 
     number: int
     answered_below: int
     commands: list[tuple[bytes, float]]
     session_ttl: float = 0.0
-    """With which the client opened its session; 0: it does not say."""
+    """The TTL that the client opened its session with, or 0 if the client did not send it."""
 
     @property
     def size(self) -> int:
@@ -57,18 +57,18 @@ class _Request(NamedTuple):
 
 
 def pack_request(number: int, answered_below: int, commands: Sequence[bytes | tuple[bytes, float]]) -> bytes:
-    """As clients send it."""
+    """Encode a batch of commands the way a client does."""
     return pack([VERSION, number, answered_below, list(commands)])
 
 
 class SessionOrders:
-    """Carries them out; its methods are called on any thread, and never block."""
+    """The executor of session proposals on the leader. Its methods are thread-safe and never block."""
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, index: Callable[[], int]) -> None:
-        """Start the keeper.
+        """Start the session expiry thread.
 
         Args:
-            index: up to where the state machine may be.
+            index: A function that returns an upper bound on the index that the state machine has applied.
         """
         self._raft = raft
         self._sessions = sessions
@@ -78,17 +78,17 @@ class SessionOrders:
         self._under_way: dict[int, tuple[int, int]] = {}
 
     def stop(self) -> None:
-        """End the keeper."""
+        """Stop the session expiry thread."""
         self._keeper.stop()
 
     def begin(self, order: Order, done: Done) -> list[RaftFuture[bytes]]:
-        """Carry out ``order``, and call ``done`` later, once.
+        """Execute a session proposal, and call ``done`` exactly once with its outcome.
 
         Returns:
-            the commands that it has become.
+            The futures of the client commands that were submitted to the log.
 
         Raises:
-            RaftError: nothing was begun.
+            RaftError: If nothing was submitted. ``done`` is not called in that case.
         """
         match order:
             case ["open", float(ttl), *_]:
@@ -113,7 +113,9 @@ class SessionOrders:
 
     def _open(self, ttl: float, done: Done) -> None:
         if not SHORTEST_TTL <= ttl <= LONGEST_TTL:
-            raise ConfigError(f"ttl={ttl!r} is no number of seconds from {SHORTEST_TTL:g} to {LONGEST_TTL:g}")
+            raise ConfigError(
+                f"ttl must be between {SHORTEST_TTL:g} and {LONGEST_TTL:g} seconds, got {ttl!r}"
+            )
         self._propose(extensions.open_session(ttl), done)
 
     def _end(self, session: int, done: Done) -> None:
@@ -127,7 +129,7 @@ class SessionOrders:
         future = self._raft.apply_log(Log(extensions=extension), 0)
         future.add_done_callback(lambda _: done(outcome_of(future, is_stored_answer=True)))
 
-    # -- a sign of life --------------------------------------------------------------------------
+    # -- keepalives ------------------------------------------------------------------------------
 
     def _hear(self, session: int, request: _Request, done: Done) -> None:
         if self._is_its_own(session, request.session_ttl):
@@ -140,15 +142,19 @@ class SessionOrders:
         self._look(session, max(request.answered_below, 1), request.session_ttl, done, answer)
 
     def _is_its_own(self, session: int, ttl: float) -> bool:
-        """Whether the session is here, and that of a client who opened it with ``ttl``; True for who does not say."""
+        """Return whether the session is open with this TTL, or True if the client sent no TTL."""
         return not ttl or self._sessions.is_open(session, ttl=ttl)
 
     def _refuse(self, session: int, ttl: float, done: Done) -> None:
-        """It is not here, or another client's.  Nothing may get into the log: another one may get its id soon."""
+        """Reject a request for a session that is unknown here or belongs to another client.
+
+        The request must not reach the log, because a new session may be assigned this id before the entry is
+        applied.
+        """
 
         def answer(is_alive: bool) -> None:
             done(
-                Outcome(MOVED, "the session was not known here yet: ask again")
+                Outcome(MOVED, "the session was not yet known on this server; retry the request")
                 if is_alive
                 else _over(session)
             )
@@ -158,17 +164,24 @@ class SessionOrders:
     def _look(
         self, session: int, answered_below: int, ttl: float, done: Done, answer: Callable[[bool], None]
     ) -> None:
-        """Call ``answer`` once it is sure whether the session goes on; else tell ``done`` to ask again."""
+        """Confirm leadership and pass the session's liveness to ``answer``, or request a retry through
+        ``done``.
+        """
         confirmed = self._raft.verify_leader()
 
         def judge(_: Any) -> None:
             error = confirmed.exception()
-            if error is not None:  # nothing was changed, so asking the next leader is right in any case
+            if error is not None:  # Nothing was changed, so retrying on the next leader is always safe.
                 done(Outcome(MOVED, str(error)))
                 return
             is_alive = self._keeper.is_alive(session, answered_below, ttl)
             if is_alive is None:
-                done(Outcome(MOVED, "it is not decided yet whether the session goes on: ask again"))
+                done(
+                    Outcome(
+                        MOVED,
+                        "the leader has not yet determined whether the session has expired; retry the request",
+                    )
+                )
             else:
                 answer(is_alive)
 
@@ -182,13 +195,15 @@ class SessionOrders:
             done(wrong)
             return []
         self._take_room(session, request)
-        self._keeper.hear(session)  # before: its end, if that is decided first, stands before them in the log
+        # Record the activity first: an expiry that was decided earlier then precedes these commands in the
+        # log.
+        self._keeper.hear(session)
         futures: list[RaftFuture[bytes]] = []
         try:
             for number, (command, ttl) in enumerate(request.commands, request.number):
                 extension = extensions.do(session, number, request.answered_below, ttl)
                 futures.append(self._raft.apply_log(Log(data=command, extensions=extension), 0))
-        except RaftError:  # it was shut down
+        except RaftError:  # The server is shut down.
             if not futures:
                 self._give_room_back(session, request)
                 raise
@@ -201,7 +216,9 @@ class SessionOrders:
         return futures
 
     def _outcome(self, futures: list[RaftFuture[bytes]]) -> Outcome:
-        """The answers up to the first command that has none; if that is the first one, why."""
+        """Return the results up to the first command without one, or the failure if that is the first
+        command.
+        """
         answers: list[bytes] = []
         size = 0
         for future in futures:
@@ -212,17 +229,21 @@ class SessionOrders:
                 break
             size += len(outcome.data)
             if answers and size > MOST_BYTES:
-                break  # they are kept, and the client asks again
+                break  # The remaining results are stored, and the client requests them again.
             answers.append(outcome.data)
         return Outcome(ANSWERED, pack_answer([self._index(), answers]))
 
     def _wrong_command(self, session: int, request: _Request) -> Outcome | None:
-        """Look at all before one gets into the log: a command with a number cannot be taken back."""
+        """Return the outcome for the first invalid command, or None if all are valid.
+
+        The entire batch is validated before any command is submitted, because a numbered command cannot be
+        withdrawn from the log.
+        """
         most = self._raft.config.max_command_bytes - EXTENSION_BYTES
         for number, (command, _) in enumerate(request.commands, request.number):
             try:
                 if len(command) > most:
-                    raise CommandTooLargeError(f"it has {len(command)} bytes, and may have {most}")
+                    raise CommandTooLargeError(f"a command may have at most {most} bytes, got {len(command)}")
                 check_command(self._sessions, command)
             except (ConfigError, CommandTooLargeError) as error:
                 if len(command) <= most and self._sessions.is_open(session, number + 1):
@@ -237,8 +258,8 @@ class SessionOrders:
             new_count, new_size = count + len(request.commands), size + request.size
             if count and (new_count > MOST_COMMANDS or new_size > MOST_BYTES):
                 raise NotAppliedError(
-                    f"{count} commands of session {session} are under way already, and these were not applied: send "
-                    f"them once those are answered"
+                    f"the commands were not applied because session {session} already has {count} commands "
+                    "in flight; resend them after those have completed"
                 )
             self._under_way[session] = new_count, new_size
 
@@ -260,20 +281,22 @@ def _is_answer(outcome: Outcome) -> bool:
 
 
 def _of_all(first: Outcome, futures: list[RaftFuture[bytes]]) -> Outcome:
-    """Why the first command has no answer; unless that says that nothing was done, and something was.
+    """Return the outcome of a batch whose first command has no result.
 
-    One that was applied before can be refused now, and make way for the next one.
+    This is normally the first command's failure. However, that command may be a retry that was applied
+    earlier and is rejected now, in which case later commands can still be applied. The outcome must then not
+    claim that nothing was applied.
     """
     if first.kind not in (MOVED, REFUSED):
         return first
     others = [outcome_of(future, is_stored_answer=True) for future in futures[1:]]
     if any(_is_answer(other) or other.kind == UNKNOWN for other in others):
-        return Outcome(UNKNOWN, "some of the commands may have been applied: send them again")
+        return Outcome(UNKNOWN, "some of the commands may have been applied; resend them")
     return first
 
 
 def _when_all_done(futures: list[RaftFuture[bytes]], call: Callable[[], None]) -> None:
-    """The last one first: nearly always it is the last to be done."""
+    """Call ``call`` once all futures are done. The last is checked first, as it nearly always finishes last."""
 
     def look(_: Any = None) -> None:
         for future in reversed(futures):
@@ -286,10 +309,11 @@ def _when_all_done(futures: list[RaftFuture[bytes]], call: Callable[[], None]) -
 
 
 def _read(body: bytes) -> _Request:
-    """Understand what a client sent.
+    """Decode and validate a client's batch of commands.
 
     Raises:
-        ConfigError, CommandTooLargeError: it makes no sense, or is too much.
+        ConfigError: If the request is malformed.
+        CommandTooLargeError: If the batch exceeds the limit on count or size.
     """
     fields = unpack_request(body)
     match fields:
@@ -297,16 +321,16 @@ def _read(body: bytes) -> _Request:
             ttl = more[0] if more and isinstance(more[0], float) else 0.0
         case _:
             raise ConfigError(
-                "the body is no [1, number, answered_below, [command, ...]] in msgpack, where answered_below is up "
-                "to number"
+                "the body must be [1, number, answered_below, [command, ...]] in msgpack, with "
+                "answered_below no greater than number"
             )
     if commands and not below:
-        raise ConfigError("commands are numbered from 1 on, and the first answered_below is 1")
+        raise ConfigError("commands are numbered from 1, so answered_below must be at least 1")
     request = _Request(number, below, [_command(one) for one in commands], ttl)
     if len(commands) > 1 and (len(commands) > MOST_COMMANDS or request.size > MOST_BYTES):
         raise CommandTooLargeError(
-            f"{len(commands)} commands with {request.size} bytes came at once: send {MOST_COMMANDS} with {MOST_BYTES} "
-            f"bytes at most, or a single one"
+            f"a batch may contain at most {MOST_COMMANDS} commands and {MOST_BYTES} bytes, got "
+            f"{len(commands)} commands and {request.size} bytes; send a larger command on its own"
         )
     return request
 
@@ -319,4 +343,6 @@ def _command(field: Any) -> tuple[bytes, float]:
             not isinstance(ttl, bool) and 0 < ttl <= extensions.LONGEST_TTL
         ):
             return data, float(ttl)
-    raise ConfigError(f"{type(field).__name__} is no command: send bytes, or [bytes, ttl in seconds]")
+    raise ConfigError(
+        f"a command must be bytes or [bytes, ttl in seconds], got an invalid {type(field).__name__}"
+    )

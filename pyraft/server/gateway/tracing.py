@@ -1,8 +1,8 @@
-"""One command through all threads and members, as spans of OpenTelemetry.
+"""Trace a command across threads and members with OpenTelemetry spans.
 
-Nothing of it is in the log or in what members say to each other about it.  Each member remembers for a while when it
-wrote and applied which entries.  Once a command of a trace is done, the leader tells the others at which index it is,
-and each hands in its own spans, with the times at which that was.
+Neither the log nor the replication RPCs carry trace data. Instead, each member keeps a bounded history of
+when it wrote and applied each range of entries. When a traced command completes, the leader sends its index
+to the other members, and each exports its own spans with the recorded times.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ _TELL_SECONDS = 5.0
 
 
 class Step(NamedTuple):
-    """Entries were written to the log, or applied, together."""
+    """A range of entries that were written to the log or applied as one batch."""
 
     name: str
     first: int
     last: int
     began: int
     ended: int
-    """Nanoseconds since 1970, on this member's clock."""
+    """Nanoseconds since the Unix epoch, by this member's clock."""
 
 
 class _Traced(NamedTuple):
-    """Entries that belong to the span ``parent``."""
+    """A range of entries that belongs to the span ``parent``."""
 
     first: int
     last: int
@@ -53,7 +53,7 @@ class _Traced(NamedTuple):
 
 
 class _Done(NamedTuple):
-    """They are applied here, and this server leads."""
+    """Traced entries that have been applied on the leader."""
 
     entries: _Traced
     began: int
@@ -61,7 +61,7 @@ class _Done(NamedTuple):
 
 
 class _Told(NamedTuple):
-    """A member has answered, or never will."""
+    """The completion or failure of a trace RPC to a member."""
 
     member: str
 
@@ -71,34 +71,36 @@ class _Stop:
 
 
 class Tracing:
-    """Of one member.  Methods may be called on any thread, and never block."""
+    """The command tracer of one member. Its methods are thread-safe and never block."""
 
     def __init__(self, tracer: Tracer, raft: Raft, runtime: Runtime) -> None:
-        """Start the thread that makes the members' spans."""
+        """Start the thread that creates this member's spans."""
         self._tracer = tracer
         self._raft = raft
         self._runtime = runtime
         self._id = raft.status().id
         self._steps: deque[Step] = deque(maxlen=_MOST_STEPS)
         self._awaited: deque[_Traced] = deque(maxlen=_MOST_AWAITED)
-        self._to_tell: dict[str, deque[_Traced]] = {}  # of members that are being told something
+        # Entries queued for each member that has a trace RPC in flight.
+        self._to_tell: dict[str, deque[_Traced]] = {}
         name = f"pyraft-{self._id}-tracing"
         self._inbox: Inbox = runtime.inbox(name)
         self._task: Task = runtime.spawn(name, self._run)
         raft.follow_entries(self._note)
 
     def stop(self) -> None:
-        """End the thread, after what it has been told."""
+        """Stop the thread after it has processed the queued events."""
         self._raft.follow_entries(None)
         self._inbox.put(_Stop())
         self._task.join(5.0)
 
     def request(self, request: Request, label: str) -> AbstractContextManager[Any]:
-        """A span around the answer to ``request``, in the trace that its headers name."""
+        """Return a context manager for the span of an HTTP request, continuing the trace in its headers."""
         from opentelemetry import trace
 
         parent = None
-        if not trace.get_current_span().get_span_context().is_valid:  # else whoever is in front has begun one
+        # Otherwise, middleware has already started a span.
+        if not trace.get_current_span().get_span_context().is_valid:
             parent = _context_of(request.header("traceparent") or "")
         about = {"pyraft.server": self._id}
         span: AbstractContextManager[Any] = self._tracer.start_as_current_span(
@@ -107,7 +109,10 @@ class Tracing:
         return span
 
     def mark(self, order: Order) -> Order:
-        """``order`` with the span of whoever gives it, if that is recorded.  Who does not know it ignores it."""
+        """Return the proposal with the caller's ``traceparent`` appended, if the current span is sampled.
+
+        Members that do not trace ignore the additional field.
+        """
         from opentelemetry import trace
 
         span = trace.get_current_span().get_span_context()
@@ -116,7 +121,7 @@ class Tracing:
         return [*order, headers_of(span)["traceparent"]]
 
     def follow(self, order: Order, futures: Sequence[RaftFuture[Any]]) -> None:
-        """``order`` has become these commands, in order, and this server leads."""
+        """Trace the commands that the leader submitted for a proposal. ``futures`` must be in log order."""
         if not futures or not isinstance(order[-1], str):
             return
         began = self._runtime.wall_time_ns()
@@ -130,7 +135,7 @@ class Tracing:
         futures[-1].add_done_callback(done)
 
     def hear(self, traced: Sequence[Any]) -> None:
-        """The leader says which entries belong to which span: ``[first, last, span]`` of each."""
+        """Queue the ``[first, last, traceparent]`` ranges received from the leader."""
         for one in traced:
             match one:
                 case [int(first), int(last), str(parent), *_]:
@@ -140,14 +145,16 @@ class Tracing:
         now = self._runtime.wall_time_ns()
         self._inbox.put(Step(name, first, last, now - int(seconds * 1e9), now))
 
-    # -- the thread --------------------------------------------------------------------------------
+    # -- tracing thread ----------------------------------------------------------------------------
 
     def _run(self) -> None:
         while not isinstance(event := self._inbox.take(None), _Stop):
             try:
                 self._take(event)
-            except Exception:  # of the program's span processors: else the inbox would grow without end
-                _log.exception("a span was not made")
+            # The application's span processors can raise. If the thread exited, the inbox would grow without
+            # bound.
+            except Exception:
+                _log.exception("failed to create a span")
 
     def _take(self, event: Any) -> None:
         match event:
@@ -161,7 +168,7 @@ class Tracing:
                 self._tell(event.member, self._to_tell.pop(event.member, ()))
 
     def _take_in(self, done: _Done) -> None:
-        """Make the leader's span, and let every member add what it did."""
+        """Create the leader's commit span, and notify every member so that it adds its own spans."""
         first, last, _ = done.entries
         span = self._make("pyraft commit", done.entries, done.began, done.ended)
         if span is None:
@@ -175,18 +182,22 @@ class Tracing:
                 self._tell(member.id, [traced])
 
     def _tell(self, member: str, traced: Iterable[_Traced]) -> None:
-        """One question at a time for each: there is little room for them, and commands need it."""
+        """Send traced ranges to a member.
+
+        Only one such RPC per member is in flight, because RPC capacity is limited and forwarded commands need
+        it.
+        """
         entries = [list(one) for one in traced]
         if not entries:
             return
         try:
             future = self._raft.ask(member, pack([1, "trace", entries]), _TELL_SECONDS)
-        except RaftError:  # it is shut down
+        except RaftError:  # The server is shut down.
             return
         self._to_tell[member] = deque(maxlen=_MOST_AWAITED)
 
         def done(_: object) -> None:
-            future.exception()  # an older member does not know the question
+            future.exception()  # Ignore the error: older versions do not support this RPC.
             self._inbox.put(_Told(member))
 
         future.add_done_callback(done)
@@ -199,10 +210,11 @@ class Tracing:
             is_applied |= step.name == "apply" and step.last >= entries.last
             if step.last < entries.first:
                 earlier.add(step.name)
-                if len(earlier) == 2:  # written and applied: what is older is of no use
+                # Both the write and the apply steps now precede the entries, so older steps cannot match.
+                if len(earlier) == 2:
                     break
         if not is_applied:
-            self._awaited.append(entries)  # we are behind
+            self._awaited.append(entries)  # This member has not applied the entries yet.
 
     def _take_step(self, step: Step) -> None:
         self._steps.append(step)
@@ -231,7 +243,7 @@ class Tracing:
 
 
 def _context_of(traceparent: str) -> Context | None:
-    """The span that ``traceparent`` names, as a parent; None if it names none."""
+    """Return a context whose parent is the span in ``traceparent``, or None if the value is invalid."""
     from opentelemetry import trace
 
     parts = traceparent.split("-")
@@ -248,5 +260,5 @@ def _context_of(traceparent: str) -> Context | None:
 def _index_of(future: RaftFuture[Any]) -> int:
     try:
         return future.index if isinstance(future, IndexFuture) else 0
-    except Exception:  # it failed before it had one, or is not done
+    except Exception:  # The command failed before it got an index, or is still pending.
         return 0

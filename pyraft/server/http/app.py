@@ -1,4 +1,4 @@
-"""The HTTP side as an ASGI application: run by ``Server``, or mounted in somebody's own web application."""
+"""The HTTP API as an ASGI application, run by ``Server`` or mounted in another web application."""
 
 from __future__ import annotations
 
@@ -51,16 +51,24 @@ _FOR_PROGRAMS = ("/v1/sessions", "/v1/read", "/v1/members")
 
 
 class App:
-    """An ASGI application that serves clients of ``raft`` below ``/v1``.
+    """An ASGI application that serves the HTTP API of a Raft server under ``/v1``.
 
-    Mounted in another application it checks no ``Host`` and no token unless it is given a ``Guard``: who may come
-    in is then up to that one.
+    Without an ``Authorizer``, it checks neither the ``Host`` header nor tokens, so the application that
+    mounts it is responsible for access control.
     """
 
     def __init__(
         self, raft: Raft, fsm: FSM, *, guard: Guard | None = None, gateway: Gateway | None = None
     ) -> None:
-        """Serve ``raft``, whose state machine is ``fsm``: a ``Store``, or one of your own for ``POST /v1/apply``."""
+        """Create the application.
+
+        Args:
+            raft: The Raft server.
+            fsm: The server's state machine: a ``Store``, or a custom one that clients use through ``POST
+                /v1/apply``.
+            guard: The authorizer that checks each request. By default, every client has full access.
+            gateway: An existing gateway to share. By default, the application creates its own.
+        """
         self.gateway = Gateway(raft, fsm) if gateway is None else gateway
         self._guard = Guard() if guard is None else guard
         self._budget = Budget()
@@ -68,7 +76,7 @@ class App:
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def close(self) -> None:
-        """End the watches, and answer other members no more.  Any thread."""
+        """End all watches and close the gateway. This method may be called from any thread."""
         loop, watches = self._loop, self._watches
         if loop is not None and watches is not None and not loop.is_closed():
             loop.call_soon_threadsafe(watches.close)
@@ -97,7 +105,11 @@ class App:
             route.check(request)
             if route.is_endless:
                 if request.method == "HEAD":
-                    raise Refusal(405, "ask with GET: this goes on until you leave", {"allow": "GET"})
+                    raise Refusal(
+                        405,
+                        "this route is an event stream and does not support HEAD: use GET",
+                        {"allow": "GET"},
+                    )
                 send = self._guard.while_allowed(request, route.right, send)
             if route.serve is None:
                 await self._stream(request, name, receive, send)
@@ -123,17 +135,19 @@ class App:
         except Gone:
             return
         except Refusal as refusal:
-            # Nobody may be told to repeat what was done.
-            unknown = OutcomeUnknownError(f"it may have been done, and {refusal}")
+            # A 503 would tell the client to retry a change that has already been applied.
+            unknown = OutcomeUnknownError(
+                f"the request may have been applied, but its response could not be sent: {refusal}"
+            )
             await write(send, _answer_to(unknown if is_change else refusal, query), None, self._budget)
 
     async def _stream(self, request: Request, name: str, receive: Receive, send: Send) -> None:
-        """Changes of keys; or, with the id of a session, what is lent to it."""
+        """Stream key changes, or the grants of a session if ``name`` is a session id."""
         store = self.gateway.store
         if store is None:
             raise Refusal(501, NO_STORE)
         loop = asyncio.get_running_loop()
-        # An application may be run by several, one after the other.
+        # Several event loops may run the same application in succession.
         if self._watches is None or self._loop is not loop:
             self._loop, self._watches = loop, Watches(self.gateway, store)
         if name:
@@ -142,9 +156,9 @@ class App:
             await self._watches.serve(request, receive, send)
 
     def _tell_whereabouts(self, answer: Answer) -> None:
-        """Clients that send much save the way over another member, and all learn in time that there are others."""
+        """Add the headers that let clients send directly to the leader and notice membership changes."""
         answer.headers["pyraft-members"] = str(self.gateway.members_index())
-        answer.headers["pyraft-receipts"] = "1"  # lets a client distrust later errors that have no receipt
+        answer.headers["pyraft-receipts"] = "1"  # Lets a client distrust later errors that have no receipt.
         leader = self.gateway.leader_clients()
         if leader is not None and leader.isascii() and leader.isprintable():
             answer.headers["pyraft-leader"] = leader
@@ -177,7 +191,7 @@ _STATUS: list[tuple[type[Exception], int]] = [
 
 
 def _answer_to(error: Exception, query: bytes = b"") -> Answer:
-    """What a client hears of ``error``."""
+    """Return the HTTP response for an exception."""
     if isinstance(error, Refusal):
         body = {"error": str(error), **error.more, **receipt_for(query, error.status)}
         return in_json(error.status, body, error.headers)
@@ -185,12 +199,14 @@ def _answer_to(error: Exception, query: bytes = b"") -> Answer:
     if isinstance(error, RaftShutdownError):
         status = 504 if error.outcome_unknown else 503
     if status == 500:
-        _log.error("a request failed: %r", error, exc_info=None if isinstance(error, RaftError) else error)
+        _log.error(
+            "failed to handle a request: %r", error, exc_info=None if isinstance(error, RaftError) else error
+        )
     more: dict[str, Any] = {"found": error.found} if isinstance(error, ConflictError) else {}
     if isinstance(error, WrongCommandError):
         status, more = 413 if error.is_too_large else 400, {"number": error.number}
     headers = {"retry-after": "1"} if status == 503 else {}
-    # Their own keys, and their state machine's words.
+    # These errors contain the client's keys or the state machine's own text, which must not be rewritten.
     is_theirs = isinstance(error, ConflictError | CommandFailedError)
     text = str(error) if is_theirs else in_commands(str(error))
     return in_json(

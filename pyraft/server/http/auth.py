@@ -1,6 +1,7 @@
-"""Keeps strangers out: by the name under which they ask, by the page that sent them, by their token.
+"""Authenticate and authorize HTTP requests.
 
-Who may do what, by token or by the name in a certificate.
+``Authorizer`` checks a request's ``Host`` header, ``Origin`` header and credentials. ``AccessList`` maps
+bearer tokens and certificate names to rights.
 """
 
 from __future__ import annotations
@@ -18,29 +19,32 @@ from ...transport.tls import Stamp, as_utf8, stamp_of
 from .messages import Gone, Refusal, Request, Send
 
 READ, WRITE, ADMIN = LEVELS = ("read", "write", "admin")
-"""Each includes those before it."""
+"""The rights in ascending order. Each includes the previous ones."""
 _LINE_ENDS = (b"\r\n", b"\n", b"")
-"""What may stand behind a token where its checksum was made, as by `echo`; the exact one counts most."""
+"""Line endings that may have been hashed along with a token, as `echo` does. The exact match is last and
+takes precedence.
+"""
 CERTIFICATE = "certificate"
-"""Instead of a checksum: the client shows a certificate of that name."""
+"""The word that replaces the token hash for a client that authenticates with a certificate."""
 
 
 class Guard:
-    """Decides whom a server listens to."""
+    """The access policy of an ``App``: the accepted host names and the rights of each client."""
 
     def __init__(self, hosts: Iterable[str] | None = None, rights: Rights | None = None) -> None:
-        """Make one.
+        """Create an authorizer.
 
         Args:
-            hosts: names of this server, without a port, beside those of this machine for itself.  Web pages reach
-                local ports under names of their own (DNS rebinding).  None = whoever is in front looks at that.
-            rights: what tokens allow; None = everybody who gets here may do everything.
+            hosts: The host names to accept in the ``Host`` header, in addition to "localhost" and IP
+                addresses. This prevents DNS rebinding, in which a web page reaches a local port under its own
+                name. None disables the check and leaves it to a proxy or the mounting application.
+            rights: The access list. With None, every client has full access.
         """
         self._hosts = None if hosts is None else {"localhost", *map(_name_in, checked_hosts(hosts))}
         self._rights = rights
 
     def _is_ours(self, name: str) -> bool:
-        """Whether ``name`` is a known one, or an address, which no page can point elsewhere."""
+        """Return whether ``name`` is an accepted host name or an IP address, which cannot be rebound."""
         if name in (self._hosts or ()):
             return True
         try:
@@ -50,11 +54,18 @@ class Guard:
         return True
 
     def check(self, request: Request, right: str | None) -> None:
-        """Raise Refusal unless whoever sent ``request`` has ``right``; None = everybody may."""
+        """Check that the sender of a request has ``right``, or check only the headers if ``right`` is None.
+
+        Raises:
+            Refusal: With status 421 for an unknown host, 401 for missing or unknown credentials, and 403 for
+                a cross-origin write or an insufficient right.
+        """
         host = request.header("host") or ""
         if self._hosts is not None and not self._is_ours(_name_in(host)):
             raise Refusal(
-                421, f"this is not {host!r:.200}: ask for it by one of its own names, or see --host"
+                421,
+                f"unknown host {host!r:.200}: use one of this server's own names, or allow the name "
+                "with --host",
             )
         origin = request.header("origin")
         if (
@@ -62,7 +73,7 @@ class Guard:
             and request.method not in ("GET", "HEAD")
             and _authority(origin) != host.lower()
         ):
-            raise Refusal(403, f"pages of {origin!r:.200} may change nothing here")
+            raise Refusal(403, f"cross-origin requests from {origin!r:.200} may not change data")
         if self._rights is None or right is None:
             return
         kind, _, token = (request.header("authorization") or "").partition(" ")
@@ -72,13 +83,21 @@ class Guard:
         else:
             level = self._rights.level_of_names(request.names)
         if level is None:
-            known = f", and nobody knows a certificate of {request.names[0]!r:.200}" if request.names else ""
-            text = f"this needs a token: Authorization: Bearer TOKEN, or PYRAFT_TOKEN for `pyraft`{known}"
+            known = (
+                f" (the certificate of {request.names[0]!r:.200} is not in the access list)"
+                if request.names
+                else ""
+            )
+            text = (
+                "a token is required: send Authorization: Bearer TOKEN, or set PYRAFT_TOKEN for "
+                f"`pyraft`{known}"
+            )
             if kind.lower() == "bearer" and not token:
-                text = "the token is empty: is a variable not set?"
+                text = "the token is empty; check that the variable that holds it is set"
             elif kind.lower() == "bearer":
                 text = (
-                    "this member does not know that token: was it replaced, or is its token file another one?"
+                    "this member does not recognize the token; it may have been replaced, or this member "
+                    "may have a different token file"
                 )
             raise Refusal(
                 401,
@@ -86,15 +105,14 @@ class Guard:
                 {"www-authenticate": 'Bearer realm="pyraft"'},
             )
         if level < LEVELS.index(right):
-            raise Refusal(
-                403, f"that {'token' if kind else 'certificate'} does not give the right to {right}"
-            )
+            raise Refusal(403, f"the {'token' if kind else 'certificate'} does not grant the {right} right")
 
     def while_allowed(self, request: Request, right: str | None, send: Send) -> Send:
-        """``send`` for a stream of events, which ends once the client has lost its right to it.
+        """Wrap the ASGI ``send`` function of an event stream so that the stream ends if the client loses
+        ``right``.
 
-        Raises, when that is called:
-            Gone: it has ended.
+        The returned function checks the request again whenever the access list has changed. If the check
+        fails, it ends the response and raises ``ClientDisconnected``.
         """
         rights = self._rights
         if rights is None or right is None:
@@ -116,20 +134,20 @@ class Guard:
 
 
 def checked_hosts(hosts: object) -> list[str]:
-    """Names of a server; a single text is one.
+    """Return ``hosts`` as a list of host names. A single string counts as one name.
 
     Raises:
-        ConfigError: they are no texts.
+        ConfigError: If a name is not a string.
     """
     names = [*hosts] if isinstance(hosts, Iterable) and not isinstance(hosts, str) else [hosts]
     texts = [name for name in names if isinstance(name, str)]
     if len(texts) < len(names):
-        raise ConfigError("hosts are names of this server, as texts: use ['db1.example']")
+        raise ConfigError("hosts must be a list of host names as strings, such as ['db1.example']")
     return texts
 
 
 def _name_in(host: str) -> str:
-    """What ``host`` is called without its port, and without the dot that may end a whole name."""
+    """Return ``host`` in lowercase, without its port and without a trailing dot."""
     name, _, port = host.lower().rpartition(":")
     is_ipv6 = ":" in name and not name.endswith("]")
     has_port = name and port.isdecimal() and not is_ipv6
@@ -137,7 +155,7 @@ def _name_in(host: str) -> str:
 
 
 def _as_sent(token: str) -> str:
-    """The text whose UTF-8 came in a header, which is read as Latin-1."""
+    """Reinterpret a header value, which was decoded as Latin-1, as the UTF-8 that the client sent."""
     return token.encode("latin-1").decode("utf-8", "surrogateescape")
 
 
@@ -146,25 +164,32 @@ def _authority(origin: str) -> str:
 
 
 class Rights:
-    """Tokens of clients, of which only checksums are kept, and names of certificates.
+    """The rights of clients, identified by bearer token or by certificate name.
+
+    Only the SHA-256 hash of each token is stored.
 
     Attributes:
-        file: where they come from, if ``load`` has read one.
-        version: it is another one once the tokens are.
+        file: The token file, if the list was created by ``load``; otherwise None.
+        version: A counter that increases whenever ``renew`` changes the entries.
     """
 
     def __init__(self, tokens: Iterable[tuple[str, str, str]]) -> None:
-        """Take ``(name, rights, sha256 of the token as hex)`` of each client; rights are read, write, admin.
+        """Create an access list.
 
-        With the word "certificate" in the place of the checksum they are those of whoever shows a certificate for
-        ``name``.
+        Args:
+            tokens: A ``(name, rights, sha256)`` tuple for each client. ``rights`` is "read", "write" or
+                "admin", and ``sha256`` is the hexadecimal hash of the token. If ``sha256`` is the word
+                "certificate", the rights apply to any client that presents a certificate for ``name``.
 
         Raises:
-            ConfigError: one of them makes no sense.
+            ConfigError: If an entry is invalid.
         """
         tokens = [*tokens]
-        if not all(map(_is_triple, tokens)):  # not shown: somebody may have given the token itself
-            raise ConfigError("rights have texts (name, rights, sha256 of the token) for each client")
+        # Do not include the entry in the message, because it may contain a plaintext token.
+        if not all(map(_is_triple, tokens)):
+            raise ConfigError(
+                "each access list entry must be three strings: (name, rights, sha256 of the token)"
+            )
         self.file: Path | None = None
         self.version = 0
         self._stamp: Stamp = None
@@ -173,27 +198,30 @@ class Rights:
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> Rights:
-        """Read a file with a line ``name rights sha256`` or ``name rights certificate`` for each client.
+        """Load an access list from a token file.
 
-        ``#`` begins a comment.
+        Each line has the form ``name rights sha256`` or ``name rights certificate``. ``#`` starts a comment.
 
         Raises:
-            ConfigError: it cannot be read, or a line makes no sense.
+            ConfigError: If the file cannot be read, has an invalid line, or has no entries.
         """
         file = Path(path)
-        stamp = stamp_of(file)  # first: what changes from here on is read again
+        stamp = stamp_of(file)  # Take the stamp first, so that a change during the read triggers a reload.
         rights = cls(cls._read(file))
         rights.file, rights._stamp, rights._seen = file, stamp, stamp
         return rights
 
     def renew(self) -> bool:
-        """Read the file again if it has changed, and not since the call before: it may be half written.
+        """Reload the token file if it has changed.
+
+        A changed file is read only after two consecutive calls have seen the same version of it, because it
+        may still be partially written.
 
         Returns:
-            True if it was read.
+            True if the file was reloaded.
 
         Raises:
-            ConfigError: as ``load``, once for each change.  The tokens are the old ones.
+            ConfigError: As for ``load``, once per change of the file. The previous entries remain in effect.
         """
         if self.file is None:
             return False
@@ -212,33 +240,38 @@ class Rights:
         try:
             text = as_utf8(path.read_bytes()).decode()
         except (OSError, UnicodeDecodeError) as error:
-            raise ConfigError(f"the token file {str(path)!r} cannot be read: {error}") from error
+            raise ConfigError(f"failed to read the token file {str(path)!r}: {error}") from error
         tokens = []
         for number, line in enumerate(text.splitlines(), 1):
             words = line.partition("#")[0].split()
-            if words[3:] == ["-"]:  # sha256sum ends with it
+            if words[3:] == ["-"]:  # sha256sum prints "-" after the hash.
                 words.pop()
             if words and len(words) != 3:
                 raise ConfigError(
-                    f"{str(path)!r}, line {number}, is not 'name rights sha256': three words, with blanks between them"
+                    f"{str(path)!r}, line {number}: expected three space-separated fields, 'name rights "
+                    "sha256'"
                 )
             if words:
                 _client(f"{str(path)!r}, line {number}", *words)
                 tokens.append((words[0], words[1], words[2]))
         if not tokens:
             raise ConfigError(
-                f"the token file {str(path)!r} has no line 'name rights sha256': nobody could come in"
+                f"the token file {str(path)!r} has no 'name rights sha256' line, so no client could "
+                "authenticate"
             )
         return tokens
 
     @property
     def mark(self) -> str:
-        """Members with the same one let the same clients in.  For their eyes only: one could try tokens with it."""
+        """A fingerprint that is equal on members with the same entries.
+
+        Never disclose it to clients, because it allows offline guessing of tokens.
+        """
         return hashlib.sha256(repr(sorted(self._tokens)).encode()).hexdigest()[:16]
 
     @property
     def needs_certificates(self) -> bool:
-        """Whether nobody could come in without one."""
+        """Whether every entry is a certificate, so that no client can authenticate without TLS."""
         return all(known == CERTIFICATE for _, _, known in self._tokens)
 
     @property
@@ -247,14 +280,18 @@ class Rights:
         return any(known == CERTIFICATE and LEVELS[level] != ADMIN for _, level, known in self._tokens)
 
     def level_of_names(self, names: Sequence[str]) -> int | None:
-        """As ``level_of``, of a client whose certificate has these names."""
+        """Like ``level_of``, but return the highest level granted to a certificate with any of these names."""
         levels = [level for name, level, known in self._tokens if known == CERTIFICATE and name in names]
         return max(levels, default=None)
 
     def level_of(self, token: str) -> int | None:
-        """The place in ``LEVELS`` of what ``token`` allows; None if it is nobody's.  Takes as long for every token."""
+        """Return the level that a token grants (0 for read, 1 for write, 2 for admin), or None if it is
+        unknown.
+
+        The comparison takes constant time, whichever entry matches.
+        """
         found = None
-        if not token:  # its checksum may be in the file all the same: of a variable that was not set
+        if not token:  # The file may contain the hash of the empty string, generated from an unset variable.
             return None
         for end in _LINE_ENDS:
             digest = hashlib.sha256(token.encode("utf-8", "surrogateescape") + end).hexdigest()
@@ -269,20 +306,21 @@ def _is_triple(token: object) -> bool:
 
 
 def _client(where: str, name: str, rights: str, sha256: str) -> tuple[str, int, str]:
-    """What is kept of a client.
+    """Validate an entry, and return its name, level and hash.
 
     Raises:
-        ConfigError: it makes no sense.  The text has ``where`` and no word of it: any may be the token itself.
+        ConfigError: If the entry is invalid. The message contains ``where`` but no field, because any field
+            might be a plaintext token.
     """
     words = rights.split(",")
     if not set(words).issubset(LEVELS):
-        raise ConfigError(f"{where}: the second word, for the rights, is none of read, write and admin")
+        raise ConfigError(f"{where}: the second field (the rights) must be read, write or admin")
     level = max(map(LEVELS.index, words))
     if sha256 == CERTIFICATE:
         return name, level, sha256
     digest = sha256.lower()
     if len(digest) != 64 or set(digest) - set("0123456789abcdef"):
         raise ConfigError(
-            f"{where}: the third word, for the token, is not 64 hex digits: printf %s TOKEN | sha256sum"
+            f"{where}: the third field (the token's hash) must be 64 hex digits: printf %s TOKEN | sha256sum"
         )
     return name, level, digest

@@ -1,7 +1,7 @@
-"""Backups on their way out of the cluster and back in: any size, a few pieces in memory.
+"""Stream backups of any size to and from clients, with only a few chunks in memory.
 
-What comes in is kept in a file without a name until all of it is there, so that a slow client holds up nobody
-but himself, and a killed server leaves nothing behind.
+An upload is spooled to an unnamed temporary file before the restore starts. A slow client therefore does not
+block the cluster, and a killed server leaves no file behind.
 """
 
 from __future__ import annotations
@@ -36,34 +36,38 @@ if TYPE_CHECKING:
 MOST_TRANSFERS = 4
 _PIECE_BYTES = 512 * 1024
 _SPARE_BYTES = 256 * 1024 * 1024
-"""Of the disk that a backup may not take: the log needs room to go on."""
+"""Disk space that an upload must leave free, so that the log can keep growing."""
 _LONGEST_RESTORE = 3600.0
 
 
 class Transfers:
-    """Those of one server.  In its loop."""
+    """The backup downloads and uploads of one server. Its methods run on the server's event loop."""
 
     def __init__(self, directory: str | None = None, spare_bytes: int = _SPARE_BYTES) -> None:
-        """Prepare.
+        """Configure where uploads are spooled.
 
         Args:
-            directory: where a backup is kept while it comes in; None = where the system has temporary files.
-            spare_bytes: so much of that disk stays free.
+            directory: The directory for uploads. Defaults to the system's temporary directory.
+            spare_bytes: The disk space that must remain free in that directory.
         """
         self._directory = directory
         self._spare_bytes = spare_bytes
         self._count = 0
 
     async def snapshot(self, gateway: Gateway, request: Request) -> Answer:
-        """Take a snapshot; answer what it covers."""
+        """Take a snapshot, and respond with its index, term and size."""
         taken = gateway.raft.snapshot()
         meta = await _taken(taken)
         return in_json(200, {"index": meta.index, "term": meta.term, "bytes": meta.size})
 
     async def send(self, gateway: Gateway, request: Request) -> Answer:
-        """A backup that has all that was acknowledged ``max_age`` seconds ago."""
+        """Respond with a backup that contains every write acknowledged at least ``max_age`` seconds ago."""
         if request.method == "HEAD":
-            raise Refusal(405, "ask with GET: a backup is made for who reads it", {"allow": "GET, PUT"})
+            raise Refusal(
+                405,
+                "HEAD is not supported because each request creates a backup: use GET",
+                {"allow": "GET, PUT"},
+            )
         self._check_room()
         await gateway.refresh(request.seconds("max_age", 0.0, inf), request.timeout)
         taken = gateway.raft.snapshot()
@@ -79,7 +83,7 @@ class Transfers:
 
     async def _pieces(self, meta: SnapshotMeta, state: BinaryIO) -> AsyncGenerator[bytes, None]:
         with state:
-            self._check_room()  # others may have begun since
+            self._check_room()  # Other transfers may have started since the first check.
             self._count += 1
             try:
                 pieces = backup_pieces(meta, state)
@@ -89,7 +93,9 @@ class Transfers:
                 self._count -= 1
 
     async def take(self, gateway: Gateway, request: Request) -> Answer:
-        """Replace the state of the cluster by the backup in the body.  On the leader; others name it."""
+        """Replace the cluster's state with the backup in the request body. A follower redirects to the
+        leader.
+        """
         patience = request.seconds("timeout", _LONGEST_RESTORE, _LONGEST_RESTORE)
         await _check_leads(gateway, request)
         self._check_room()
@@ -115,12 +121,13 @@ class Transfers:
             raise Refusal(422, str(error)) from error
         except StoreFullError as error:
             raise Refusal(507, str(error)) from error
-        except ConfigError as error:  # another one is under way, or a change of members: it may be sent again
+        # Another restore or a membership change is in progress, so the client may retry.
+        except ConfigError as error:
             raise Refusal(503, f"{error}. Nothing was changed", {"retry-after": "1"}) from error
         finally:
             if restored is None:
                 file.close()
-            else:  # the server may still read it when nobody waits any more
+            else:  # The Raft server may still be reading the file after the request is canceled.
                 restored.add_done_callback(lambda _: file.close())
 
     def _new_file(self) -> BinaryIO:
@@ -130,7 +137,9 @@ class Transfers:
             raise _not_kept(error) from error
 
     async def _receive(self, request: Request, file: BinaryIO) -> None:
-        """Keep the body in ``file``, if the disk has room for it twice: there, and as a snapshot."""
+        """Write the body to ``file``, checking that the disk can hold it twice: in the file and as a
+        snapshot.
+        """
         announced = request.header("content-length") or "0"
         size = int(announced) if announced.isdecimal() and len(announced) < 20 else 0
         await asyncio.to_thread(self._check_disk, 2 * size)
@@ -144,13 +153,13 @@ class Transfers:
                 gathered.clear()
 
     def _check_disk(self, wanted: int) -> None:
-        with suppress(FileNotFoundError):  # whoever writes there says more about it
+        with suppress(FileNotFoundError):  # A missing directory is reported when the file is written.
             free = shutil.disk_usage(self._directory or gettempdir()).free
             if free < wanted + self._spare_bytes:
                 raise Refusal(
                     507,
-                    f"the disk has {free} bytes free, and this backup would leave the log too little room: make some, "
-                    f"or let a member lead that has more. Nothing was changed",
+                    f"not enough disk space for this backup and the log ({free} bytes free). Nothing was "
+                    "changed. Free some space, or transfer leadership to a member that has more",
                     {"connection": "close"},
                 )
 
@@ -158,7 +167,8 @@ class Transfers:
         if self._count >= MOST_TRANSFERS:
             raise Refusal(
                 503,
-                f"{MOST_TRANSFERS} backups are on their way here: ask another member, or later",
+                f"this member already has {MOST_TRANSFERS} backup transfers in progress; use another member "
+                "or retry later",
                 {"retry-after": "5", "connection": "close"},
             )
 
@@ -173,7 +183,7 @@ def _write(file: BinaryIO, data: bytes) -> None:
 
 def _not_kept(error: OSError) -> Refusal:
     return Refusal(
-        507, f"the backup could not be kept: {error}. Nothing was changed", {"connection": "close"}
+        507, f"failed to store the uploaded backup: {error}. Nothing was changed", {"connection": "close"}
     )
 
 
@@ -187,21 +197,23 @@ async def _taken(taken: SnapshotFuture) -> SnapshotMeta:
 
 
 async def _check_leads(gateway: Gateway, request: Request) -> None:
-    """Raise Refusal, with the way to the leader, unless this server leads."""
+    """Raise ``HttpError``, with a redirect to the leader if possible, unless this server is the leader."""
     status = gateway.raft.status()
     if status.leader_id == status.id:
         return
     if status.leader_id is None:
-        raise Refusal(503, "nobody leads: nothing was changed", {"retry-after": "1", "connection": "close"})
+        raise Refusal(
+            503, "the cluster has no leader. Nothing was changed", {"retry-after": "1", "connection": "close"}
+        )
     headers, place = {"connection": "close"}, None
     with suppress(RaftError, KeyError):
         about = await gateway.who(status.leader_id)
         place = reachable(about["clients"], status.leader_address or "")
         headers["location"] = f"{request.scheme}://{quote(place, safe=':[]')}/v1/backup"
-    where = "" if place is None else f", which clients reach at {place}"
+    where = "" if place is None else f" (client address {place})"
     raise Refusal(
         307 if place else 503,
-        f"{status.leader_id} leads{where}: send the backup there. Nothing was changed",
+        f"the leader is {status.leader_id}{where}: send the backup there. Nothing was changed",
         headers,
         leader=status.leader_id,
     )

@@ -1,11 +1,7 @@
-"""What the page at ``/`` shows: every member, what is wrong, how fast it goes, who has and awaits what.
+"""The data that the dashboard displays: members, health, throughput, leader history, locks and queues.
 
-Members are asked only while somebody looks, and once for everybody who does.  One that is silent holds up nobody:
-the picture is made of the latest answer of each.
-
-Who has led since when, as one member saw it: for people who come later and ask what happened.
-
-The page for people: one file that comes with the package, and may load nothing from elsewhere.
+Members are polled only while there is a viewer, and all viewers share one poll. An unresponsive member does
+not delay an update, which is built from the latest response of each member.
 """
 
 from __future__ import annotations
@@ -42,12 +38,12 @@ if TYPE_CHECKING:
 
 MOST_LOOKING = 200
 PERIOD = 0.5
-"""Seconds between two pictures."""
+"""Seconds between updates."""
 _ELECTION_PERIOD = 0.1
-"""The same while nobody leads, as that is soon over."""
+"""Seconds between updates while there is no leader, because elections are short."""
 _PATIENCE = 1.0
 _ANSWER_SECONDS = 0.1
-"""So long a picture waits for the members' answers; later ones are in the next."""
+"""Seconds that an update waits for the members' responses. Later responses go into the next update."""
 _FIRST_SECONDS = 0.5
 _LOOK_SECONDS = 0.005
 _RATE_SECONDS = 10.0
@@ -62,10 +58,13 @@ _MOST = 50
 
 
 class Overview:
-    """For all who look at one member.  ``describe`` on any thread, the rest in the loop."""
+    """The cluster overview that all dashboard viewers of one member share.
+
+    ``describe`` and ``close`` may be called from any thread. The other methods must run on the event loop.
+    """
 
     def __init__(self, gateway: Gateway, runtime: Runtime) -> None:
-        """Begin to note who leads."""
+        """Start recording leader changes."""
         self._gateway = gateway
         self._raft = gateway.raft
         self._runtime = runtime
@@ -82,12 +81,12 @@ class Overview:
         self._event = b""
 
     def close(self) -> None:
-        """Who looks is told no more.  Any thread."""
+        """End all event streams and stop recording leader changes."""
         self._is_over = True
         self._leaders.close()
 
     def describe(self) -> dict[str, Any]:
-        """This member, closely: for the one that somebody looks at."""
+        """Return the detailed description of this member that dashboards request."""
         status = self._raft.status()
         numbers = self._raft.metrics()
         return {
@@ -102,10 +101,12 @@ class Overview:
         }
 
     async def serve(self) -> Answer:
-        """Server-sent events, each the whole picture, until the client goes."""
+        """Respond with server-sent events that each contain the full overview, until the client disconnects."""
         if self._looking >= MOST_LOOKING or self._is_over:
             raise Refusal(
-                503, f"{MOST_LOOKING} look at this member already: ask another one", {"retry-after": "5"}
+                503,
+                f"this member already has {MOST_LOOKING} dashboard viewers; use another member",
+                {"retry-after": "5"},
             )
         headers = {"content-type": "text/event-stream; charset=utf-8", "x-accel-buffering": "no"}
         return Answer(200, b"", headers, self._events())
@@ -120,7 +121,7 @@ class Overview:
             self._looking -= 1
 
     async def _picture(self) -> bytes:
-        """The latest one, which whoever comes first makes for all."""
+        """Return the latest update as an event. The first viewer to find it outdated builds the next one."""
         while self._is_drawing:
             await asyncio.sleep(_LOOK_SECONDS)
         age = self._runtime.now() - self._drawn_at
@@ -128,10 +129,11 @@ class Overview:
             return self._event
         self._is_drawing = True
         try:
-            if age > _RATE_SECONDS:  # nobody has looked for a while
+            if age > _RATE_SECONDS:  # There has been no viewer for a while, so the cached data is stale.
                 self._known.clear()
                 self._paces.clear()
-            me = self.describe()  # at the same time as the others, or somebody would seem to be behind
+            # Sample this member at the same time as the others, or some members would appear to lag.
+            me = self.describe()
             self._ask_all()
             with suppress(TimeoutError):
                 async with asyncio.timeout(_ANSWER_SECONDS if self._known else _FIRST_SECONDS):
@@ -159,11 +161,11 @@ class Overview:
             answer.add_done_callback(partial(self._take_answer, member.id, answer))
 
     def _take_answer(self, id: str, answer: RaftFuture[bytes], _: object) -> None:
-        """On any thread."""
+        """Record a member's response. This callback may run on any thread."""
         try:
             found = unpack(answer.result())
             if not isinstance(found, dict):
-                raise ConfigError("it answered something else")
+                raise ConfigError("the member sent an unexpected response")
             self._known[id] = {**self._gateway.compared(found), "answers": True}
         except Exception as error:
             self._miss(id, error)
@@ -171,7 +173,7 @@ class Overview:
             self._asked.pop(id, None)
 
     def _miss(self, id: str, error: Exception) -> None:
-        """It did not answer; one that cannot may be as well as any other."""
+        """Record a failed poll. A member that does not support the RPC may still be healthy."""
         answers = None if isinstance(error, UnsupportedProtocolError) else False
         self._known[id] = {**self._known.get(id, {}), "answers": answers, "error": str(error)}
 
@@ -194,10 +196,10 @@ class Overview:
             )
         return found
 
-    # -- the picture -----------------------------------------------------------------------------------
+    # -- overview --------------------------------------------------------------------------------------
 
     def draw(self, me: dict[str, Any]) -> dict[str, Any]:
-        """Everything, as it is known now; ``me``: what this member says of itself."""
+        """Build the overview from the latest responses and from ``me``, this member's own description."""
         members = self._members(me)
         for member in members:
             numbers = member.pop("numbers", None)
@@ -213,7 +215,7 @@ class Overview:
         followed = (leader or me).get("peers", {})
         for member in members:
             if "last_index" not in member and member["id"] in followed:
-                member["last_index"] = followed[member["id"]]["match"]  # at least
+                member["last_index"] = followed[member["id"]]["match"]  # A lower bound.
             for name in ("leaders", "peers", "problems"):
                 member.pop(name, None)
         return {
@@ -227,7 +229,7 @@ class Overview:
         }
 
     def _state(self) -> dict[str, Any]:
-        """What the state machines of this library have, as this member holds it."""
+        """Return the sessions, keys, locks and queues in the local state machine, if it has them."""
         found: dict[str, Any] = {}
         store, fsm = self._gateway.store, self._gateway.fsm
         if isinstance(fsm, Sessions):
@@ -264,20 +266,22 @@ def _sessions(fsm: Sessions, store: Store | None) -> dict[str, Any]:
 
 
 def shown_text(text: str | bytes) -> str:
-    """What a user wrote, short enough to look at, and with what is no text as ``\\x..``."""
+    r"""Truncate a user-supplied value for display, escaping invalid UTF-8 as ``\x..``."""
     if isinstance(text, bytes):
         text = text[: 4 * _MOST_LETTERS].decode(errors="backslashreplace")
     return text if len(text) <= _MOST_LETTERS else f"{text[:_MOST_LETTERS]}…"
 
 
 class Pace:
-    """How many commands a member committed lately, and how long that took."""
+    """A member's commit rate and commit latency over a sliding window."""
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, Numbers]] = deque()
 
     def add(self, now: float, numbers: Numbers) -> None:
-        """Take in the numbers of its histogram; they begin anew when it does."""
+        """Add a sample of the member's histogram. A lower count means that the member restarted, and resets
+        the window.
+        """
         if self._seen and numbers[f"{_HISTOGRAM}_count"] < self._seen[-1][1][f"{_HISTOGRAM}_count"]:
             self._seen.clear()
         self._seen.append((now, numbers))
@@ -285,7 +289,9 @@ class Pace:
             self._seen.popleft()
 
     def tell(self) -> dict[str, Any]:
-        """Commands a second, and how long 50 and 99 of a hundred took at most: None if there were none."""
+        """Return the commands per second and the p50 and p99 latencies, which are None if there were no
+        commands.
+        """
         (began, first), (now, last) = self._seen[0], self._seen[-1]
         lately = {name: value - first.get(name, 0) for name, value in last.items()}
         return {
@@ -296,19 +302,18 @@ class Pace:
 
 
 class Reign(NamedTuple):
-    """From ``since`` on, until the next one."""
+    """A period with the same leader and term, which lasts until the next period starts."""
 
     since: float
     leader: str | None
-    """None: this member knew of nobody."""
+    """None if this member knew of no leader."""
     term: int
 
 
 class Leaders:
-    """The latest changes.  Any thread."""
+    """The most recent leader changes that this member observed. Its methods may be called from any thread."""
 
     def __init__(self, raft: Raft, runtime: Runtime) -> None:
-        """Begin to watch."""
         self._raft = raft
         self._runtime = runtime
         self._reigns = deque([self._reign(raft.leader_id)], _MOST)
@@ -316,11 +321,13 @@ class Leaders:
         raft.register_observer(self._observer)
 
     def close(self) -> None:
-        """Watch no more."""
+        """Stop observing leader changes."""
         self._raft.deregister_observer(self._observer)
 
     def tell(self) -> list[dict[str, Any]]:
-        """All of them, the latest first; times as seconds ago, since clocks differ."""
+        """Return the changes, newest first. Times are given as seconds ago, because clocks differ between
+        machines.
+        """
         now = self._runtime.now()
         return [
             {"ago": round(max(now - one.since, 0.0), 1), "leader": one.leader, "term": one.term}
@@ -331,7 +338,7 @@ class Leaders:
         return Reign(self._runtime.now(), leader, self._raft.term)
 
     def _note(self, observation: object) -> bool:
-        """On the notify thread.  Nothing is left for anybody to fetch."""
+        """Record a leader change on the notifier thread. Return False so that the observer queues nothing."""
         if isinstance(observation, LeaderObservation):
             reign = self._reign(observation.leader_id)
             latest = self._reigns[-1]
@@ -341,7 +348,9 @@ class Leaders:
 
 
 async def serve_page(gateway: Gateway, request: Request, name: str) -> Answer:
-    """The page itself has no data of the cluster: that it fetches as whoever looks."""
+    """Return the dashboard page. It contains no cluster data, which its script fetches with the viewer's
+    token.
+    """
     text, policy = _page()
     headers = {
         "content-type": "text/html; charset=utf-8",
@@ -353,7 +362,7 @@ async def serve_page(gateway: Gateway, request: Request, name: str) -> Answer:
 
 @cache
 def _page() -> tuple[bytes, str]:
-    """The file, and what a browser may do with it: run its own script and style, and ask its own server."""
+    """Return the page and a content security policy that allows only its own script, style and origin."""
     text = Path(__file__).with_name("dashboard.html").read_text(encoding="utf-8")
     hashes = {
         kind: " ".join(

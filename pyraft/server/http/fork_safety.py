@@ -1,7 +1,7 @@
-"""Sockets that a forked child lets go.
+"""Close the server's sockets in a forked child.
 
-As long as it has a copy, the port is taken after the server's end, and clients of a dead server are neither refused nor
-told that it hung up: they wait.
+While a child holds a copy of a socket, the port stays bound after the server exits. Clients of the dead
+server then get neither "connection refused" nor a closed connection, so they hang.
 """
 
 from __future__ import annotations
@@ -12,21 +12,24 @@ from contextlib import suppress
 from weakref import WeakSet
 
 _listening: WeakSet[socket.socket] = WeakSet()
-_accepted: set[int] = set()  # descriptors: asyncio gives out no socket that one could close
+_accepted: set[int] = set()  # File descriptors, because asyncio does not expose a socket that can be closed.
 
 
 def note_listening(one: socket.socket) -> None:
-    """A child closes it, unless it is closed by then."""
+    """Register a listening socket to be closed in forked children."""
     _listening.add(one)
 
 
 def note_accepted(descriptor: int) -> None:
-    """A child closes it.  Before it is closed here it has to be forgotten: the number may be another file's then."""
+    """Register a connection's file descriptor to be closed in forked children.
+
+    Unregister it before closing it, because its number may then be reused for another file.
+    """
     _accepted.add(descriptor)
 
 
 def forget_accepted(descriptor: int) -> None:
-    """It is about to be closed here."""
+    """Unregister a file descriptor that is about to be closed."""
     _accepted.discard(descriptor)
 
 

@@ -1,4 +1,4 @@
-"""Says in plain words how a cluster is, out of what its members say.  Values in, sentences out."""
+"""Assess the health of a cluster from its members' reports. The functions in this module are pure."""
 
 from __future__ import annotations
 
@@ -12,22 +12,28 @@ from ..._addresses import shown
 from ...core.state.problems import in_plain_words
 
 WELL, ILL, DOWN = "well", "ill", "down"
-"""All is well; it works, and somebody should look; nothing can be written."""
+"""The health states: healthy, degraded but still accepting writes, and unable to accept writes."""
 
 _CLOCKS_DIFFER = 5.0
-"""Seconds.  Answers come within one, or not at all."""
+"""The clock offset in seconds that is reported. Responses time out after one second, which bounds the
+measurement error.
+"""
 _FAR_BEHIND = 1000
-"""Entries, or those of two seconds if that is more.  A healthy follower is a few batches behind."""
+"""The lag in entries that is reported, unless two seconds of traffic is more. A healthy follower lags by a
+few batches.
+"""
 
 _SLOW = 0.2
-"""Seconds for one write, or until a thread runs.  Healthy machines take a hundredth of that."""
+"""The log write time or scheduling delay in seconds that counts as slow. Healthy machines need a hundredth of
+this.
+"""
 
 Member = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What people read first."""
+    """The health summary of a cluster. The field names are JSON keys."""
 
     state: str
     headline: str
@@ -35,20 +41,22 @@ class Verdict:
     leader: str | None
     term: int
     ill: list[str]
-    """Members that answer, and have something that they do not complain of themselves."""
+    """The members that respond but have a problem that they do not report themselves."""
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)
 
 
 def judge(asked: str, members: Sequence[Member], own_problems: Sequence[str], rate: float = 0.0) -> Verdict:
-    """How the cluster is, as the member ``asked`` sees it.
+    """Assess the health of the cluster as seen from one server.
 
     Args:
-        members: what each said last, with ``answers``: None = it was not heard yet, or is of a kind that says
-            nothing of itself, as servers of hashicorp/raft are.
-        own_problems: of the one that is asked, which may be no member.
-        rate: commands a second, lately.
+        asked: The id of the server that collected the reports.
+        members: The latest report of each member. Its ``answers`` field is None if the member has not been
+            polled yet or does not support status reports, like a hashicorp/raft server.
+        own_problems: The problems of the server ``asked``, which may not be a member.
+        rate: The recent number of commands per second.
+        own_unreachable: The ``unreachable`` field of the server ``asked``.
     """
     answering = [one for one in members if one["answers"]]
     voters = [one for one in members if one["suffrage"] == "voter"]
@@ -71,38 +79,38 @@ def judge(asked: str, members: Sequence[Member], own_problems: Sequence[str], ra
     is_upgrade_all = not wrong
     wrong += _different_versions(answering)
     if not members:
-        return Verdict(DOWN, f"{shown(asked)} belongs to no cluster yet", wrong, None, term, ill)
+        return Verdict(DOWN, f"{shown(asked)} is not part of a cluster yet", wrong, None, term, ill)
     if there + unheard < needed:
         headline = (
-            f"No majority: {there} of {_count(len(voters), 'voter')} "
-            f"{'answers' if there == 1 else 'answer'} {shown(asked)}, and {needed} are needed. Nothing can be written"
+            f"No quorum: {there} of {_count(len(voters), 'voter')} {'is' if there == 1 else 'are'} "
+            f"reachable from {shown(asked)}, and {needed} are required. Writes are unavailable"
         )
         advice = (
-            f"If another member says that somebody leads, only {shown(asked)} is cut off; else "
-            f"bring the others back"
+            f"If another member reports a leader, only {shown(asked)} is partitioned. Otherwise, restart or "
+            "reconnect the unreachable members"
         )
         return Verdict(DOWN, headline, [advice, *wrong], None, term, ill)
     if leader is None:
         return Verdict(DOWN, _why_nobody_leads(answering), wrong, None, term, ill)
     silent = sum(one["answers"] is False for one in members)
-    headline = f"{shown(leader['id'])} leads"
+    headline = f"{shown(leader['id'])} is the leader"
     if silent:
-        headline += (
-            f", and {_count(silent, 'member')} of {len(members)} {'does' if silent == 1 else 'do'} not answer"
-        )
+        headline += f", and {silent} of {len(members)} members {'is' if silent == 1 else 'are'} unreachable"
     elif wrong:
-        headline += ", and an upgrade is not finished" if is_upgrade_all else ", and something is wrong"
+        headline += ", and an upgrade is in progress" if is_upgrade_all else ", and the cluster is degraded"
     elif any(one["answers"] is None for one in members):
-        headline += ", and nobody complains"
+        headline += ", and no problems are reported"
     elif len(members) > 1:
-        headline += f", and all {len(members)} members are well"
+        headline += f", and all {len(members)} members are healthy"
     else:
-        headline += ", and is alone"
+        headline += " and the only member"
     return Verdict(ILL if wrong else WELL, headline, wrong, str(leader["id"]), term, ill)
 
 
 def _leader(members: Iterable[Member], answering: Iterable[Member]) -> Member | None:
-    """Who leads the latest term: an old leader that is cut off may not know yet that it is over."""
+    """Return the leader of the highest term. A partitioned former leader may still report itself as the
+    leader.
+    """
     leaders = [one for one in answering if one.get("role") == "leader"]
     latest = max(leaders, key=_term, default=None)
     told = max((one for one in answering if one.get("leader")), key=_term, default=None)
@@ -118,12 +126,15 @@ def _term(member: Member) -> int:
 def _why_nobody_leads(answering: Iterable[Member]) -> str:
     led = {str(one["leader"]) for one in answering if one.get("leader")}
     if led:
-        return f"{shown(min(led))} led and does not answer: the others elect a new leader soon, and commands wait"
-    return "Nobody leads: an election is under way, and commands wait"
+        return (
+            f"The leader {shown(min(led))} is unreachable: commands wait until the other members elect "
+            "a new leader"
+        )
+    return "No leader: commands wait until the election completes"
 
 
 def _complaints(leader: Member | None, answering: Sequence[Member]) -> list[str]:
-    """What the members say themselves, the leader first; what several say, once."""
+    """Return the members' own problem reports, the leader's first, merging those that several members share."""
     speakers = sorted(answering, key=lambda one: one is not leader)
     found: dict[str, tuple[str, list[str]]] = {}
     for speaker in speakers:
@@ -134,48 +145,48 @@ def _complaints(leader: Member | None, answering: Sequence[Member]) -> list[str]
 
 
 def _about(member: Member, leader: Member | None, said: Sequence[str], far: float) -> list[str]:
-    """What nobody says of himself."""
+    """Return the problems of a member that show only in comparison with the others, or in its metrics."""
     id, place = shown(member["id"]), _place(member)
     is_said = any(f"{place} is missing" in text for text in said)
     if member["answers"] is False:
         why = in_plain_words(member.get("error", ""), member["id"], member["address"])
-        return [] if is_said else [f"{place} does not answer: {why}"]
+        return [] if is_said else [f"{place} is unreachable: {why}"]
     if not member["answers"] or "commit_index" not in member:
         return []
     found = []
     if member.get("failure"):
-        found.append(f"{id} has stopped by itself: {member['failure']}")
+        found.append(f"{id} shut down after a failure: {member['failure']}")
     if leader is not None and "commit_index" in leader and member is not leader:
         behind = int(leader["commit_index"]) - int(member["last_index"])
         if behind > far:
             how = leader.get("peers", {}).get(member["id"], {}).get("state")
-            reason = "a snapshot is on its way to it" if how == "snapshot" else _why_slow(member)
-            reason = reason or "the way to it is slow, or it has just come back"
-            found.append(f"{id} lacks the latest {behind:,} entries: {reason}")
+            reason = "it is receiving a snapshot" if how == "snapshot" else _why_slow(member)
+            reason = reason or "its network connection is slow, or it has just restarted or reconnected"
+            found.append(f"{id} is {behind:,} entries behind: {reason}")
         elif is_said and (reason := _why_slow(member)):
-            found.append(f"{id} is there, and cannot keep up: {reason}")
+            found.append(f"{id} is reachable but cannot keep up: {reason}")
     unapplied = int(member["commit_index"]) - int(member["applied_index"])
     if unapplied > far:
-        found.append(f"{id} has {unapplied:,} commands still to apply: its state machine is slow")
+        found.append(f"{id} has {unapplied:,} committed entries left to apply: its state machine is slow")
     return found
 
 
 def _place(member: Member) -> str:
-    return f"{shown(member['id'])} at {shown(member['address'])}"
+    return f"{shown(member['id'])} ({shown(member['address'])})"
 
 
 def _why_slow(member: Member) -> str | None:
-    """What its own numbers say."""
+    """Return the reason why the member is slow according to its own metrics, or None."""
     write, late = float(member.get("write") or 0.0), float(member.get("late") or 0.0)
     if write > _SLOW and write >= late:
-        return f"its disk is slow, and has taken {write:.1f} s for the latest write"
+        return f"its disk is slow (the latest write took {write:.1f} s)"
     if late > _SLOW:
-        return f"its machine has too little processor time, and let it wake {late:.1f} s late"
+        return f"it is short of CPU time (its main thread woke up {late:.1f} s late)"
     return None
 
 
 def _wrong_clocks(answering: Iterable[Member]) -> Iterator[tuple[str, str]]:
-    """Whose clock differs from those of most others."""
+    """Yield the id and a warning for each member whose clock differs from the median."""
     ahead = {one["id"]: float(one["clock_ahead"]) for one in answering if "clock_ahead" in one}
     usual = median_low(ahead.values()) if ahead else 0.0
     for id, seconds in ahead.items():
@@ -184,25 +195,28 @@ def _wrong_clocks(answering: Iterable[Member]) -> Iterator[tuple[str, str]]:
             how = f"{duration(abs(off))} {'ahead of' if off > 0 else 'behind'}"
             yield (
                 id,
-                f"the clock of {shown(id)} is {how} the others': set it. Certificates and times in logs go by it",
+                f"the clock of {shown(id)} is {how} the other members' clocks. Correct it, because "
+                "certificate validation and log timestamps depend on it",
             )
 
 
 def _addresses_of_one_machine(members: Sequence[Member]) -> Iterator[str]:
-    """A cluster that began alone may have the address that is there without one being given.
+    """Yield a warning for each member with a loopback address in a cluster that spans machines.
 
-    Its first member calls the others, and nobody misses anything until one of them leads.
+    A cluster that started with one member may still have that member's default address. While that member is
+    the leader, it opens all connections, so the mistake goes unnoticed until another member is elected.
     """
     there = [one for one in members if is_of_this_machine(str(one["address"]).rpartition(":")[0])]
     for one in there if len(there) < len(members) else ():
         yield (
-            f"{_place(one)} can be called on its own machine only, so no member elsewhere can lead it: start it with "
-            f"an address that all can call, and say `pyraft members move {shown(one['id'])} HOST:PORT`"
+            f"{_place(one)} has a loopback address, so a leader on another machine cannot reach it. Restart "
+            "it with an address that all members can reach, and run `pyraft members move "
+            f"{shown(one['id'])} HOST:PORT`"
         )
 
 
 def is_of_this_machine(host: str) -> bool:
-    """Whether ``host`` means whoever asks."""
+    """Return whether ``host`` is a loopback name or address."""
     return host == "localhost" or host.startswith("127.") or host in ("::1", "[::1]")
 
 
@@ -212,8 +226,9 @@ def _different_tokens(asked: str, answering: Iterable[Member]) -> Iterator[str]:
     if others:
         few, many = sorted((others, same), key=len)
         yield (
-            f"the tokens of {_all_of(few)} are not those of {_all_of(many)}, so one lets in whom another refuses: put "
-            f"the same file on all members, which take it without a restart"
+            f"the tokens of {_all_of(few)} differ from those of {_all_of(many)}, so a client may be "
+            "accepted by one member and rejected by another. Copy the same token file to all members; they "
+            "reload it without a restart"
         )
 
 
@@ -224,16 +239,19 @@ def _different_versions(answering: Iterable[Member]) -> Iterator[str]:
             members.setdefault(one["version"], []).append(shown(one["id"]))
     if len(members) > 1:
         runs = "; ".join(f"{_all_of(ids)}: {version}" for version, ids in sorted(members.items()))
-        yield f"members run different versions ({runs}), which work together: take the next one once all are up"
+        yield (
+            f"members run different versions ({runs}). The versions are compatible; upgrade the next "
+            "member once all are up"
+        )
 
 
 def _all_of(ids: Sequence[str]) -> str:
-    """ "n1", "n1 and n2", "n1, n2 and n3"."""
+    """Join ids as in "n1, n2 and n3"."""
     return " and ".join(filter(None, [", ".join(ids[:-1]), ids[-1]]))
 
 
 def duration(seconds: float) -> str:
-    """For people: "90 seconds", "5 days"."""
+    """Format a duration for display, such as "90 seconds" or "5 days"."""
     for name, unit in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
         if seconds >= 2 * unit:
             return f"{seconds / unit:,.0f} {name}"

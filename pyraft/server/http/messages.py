@@ -1,4 +1,4 @@
-"""Requests and answers of HTTP as the routes see them: read under limits, written in pieces."""
+"""HTTP requests and responses, read with size and time limits and written in chunks."""
 
 from __future__ import annotations
 
@@ -22,31 +22,34 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 MOST_BODY_BYTES = 4 * 1024 * 1024
 _MOST_TOGETHER_BYTES = 256 * 1024 * 1024
-"""Of all bodies that are being read, and all answers that are being written."""
+"""Limit on the total size of all request and response bodies in progress."""
 _PIECE_BYTES = 64 * 1024
 _BODY_SECONDS = 20.0
-"""So long a client may take to send the next piece."""
+"""Seconds that a client may take to send the next chunk of a body."""
 _DRAIN_SECONDS = 2.0
 _DRAIN_BYTES = 64 * 1024 * 1024
-"""So much is read and dropped after an early refusal: who still sends may not hear it otherwise."""
+"""Bytes to read and discard after an early error response, which a client that is still sending might
+otherwise miss.
+"""
 LONGEST_TIMEOUT = 60.0
 _GRACE_SECONDS = 0.5
-"""So much later than its client's patience ends a command is given up here, if nobody else has said why."""
+"""Seconds to wait beyond the request's timeout, so that a more specific error can be reported first."""
 _RECEIPT = re.compile(rb"(?:^|[?&])receipt=([0-9a-f]{16,64})")
 
 
 def receipt_for(target: bytes, status: int) -> dict[str, str]:
-    """Return the ``receipt`` field of an error body, or nothing if the request's ``target`` has no nonce.
+    """Return the ``receipt`` field of an error body, or an empty dictionary if ``target`` has no nonce.
 
-    A proxy that loses the response to an applied write can return any status and body, but not this one. Clients
-    that send no nonce must not get the field: they take a body with additional keys for a proxy's.
+    A proxy that loses the response to an applied write can return any status and body, but not this field.
+    Clients that send no nonce must not get the field, because they treat a body with additional keys as
+    coming from a proxy.
     """
     nonce = _RECEIPT.search(target)
     return {} if nonce is None else {"receipt": f"{nonce[1].decode()} {status}"}
 
 
 class Refusal(Exception):
-    """Answer this, and do nothing."""
+    """An error response that ends the handling of a request."""
 
     def __init__(self, status: int, text: str, headers: Mapping[str, str] | None = None, **more: Any) -> None:
         super().__init__(text)
@@ -56,23 +59,27 @@ class Refusal(Exception):
 
 
 class Gone(Exception):
-    """The client went in the middle of its request: half a value is none."""
+    """The client disconnected or its stream was ended. A partially received body must not be used."""
 
 
 class Budget:
-    """Memory that all requests of one loop share."""
+    """The memory limit shared by all requests on one event loop."""
 
     def __init__(self, most_bytes: int = _MOST_TOGETHER_BYTES) -> None:
         self._left = most_bytes
 
     def take(self, count: int) -> None:
-        """Count ``count`` bytes as used.
+        """Reserve ``count`` bytes.
 
         Raises:
-            Refusal: there are not so many left.
+            Refusal: If not enough of the budget remains.
         """
         if count > self._left:
-            raise Refusal(503, "too many bytes are on their way here: try again", {"retry-after": "1"})
+            raise Refusal(
+                503,
+                "the server is buffering too much request and response data; retry later",
+                {"retry-after": "1"},
+            )
         self._left -= count
 
     def give_back(self, count: int) -> None:
@@ -81,33 +88,33 @@ class Budget:
 
 @dataclass(slots=True)
 class Answer:
-    """What is sent back."""
+    """An HTTP response."""
 
     status: int
     body: bytes = b""
     headers: dict[str, str] = field(default_factory=dict)
     pieces: AsyncGenerator[bytes, None] | None = None
-    """Instead of the body, if that is long; the headers say how long."""
+    """A streamed body to send instead of ``body``. The caller sets ``content-length`` if the length is known."""
 
 
 def in_json(status: int, value: Any, headers: Mapping[str, str] | None = None) -> Answer:
-    """``value`` as a line of JSON."""
+    """Return a response whose body is ``value`` as one line of JSON."""
     text = json.dumps(value) + "\n"
     return Answer(status, text.encode(), {"content-type": "application/json", **(headers or {})})
 
 
 NAMES = "pyraft._addresses"
-"""Among the extensions of a request's scope: what the client's certificate names."""
+"""The ASGI scope extension that holds the names in the client's certificate."""
 
 
 class Request:
-    """One request; its body is read when somebody asks for it."""
+    """An HTTP request whose body is read on demand."""
 
     def __init__(self, scope: Scope, receive: Receive, budget: Budget) -> None:
-        """Understand the target.
+        """Parse the request's headers, path and query.
 
         Raises:
-            Refusal: it is no text.
+            Refusal: If the URL is not percent-encoded UTF-8.
         """
         self.method: str = scope["method"]
         self.headers = {bytes(name).lower(): bytes(value) for name, value in scope["headers"]}
@@ -127,16 +134,16 @@ class Request:
                 )
             )
         except ValueError as error:
-            raise Refusal(400, f"the address is not UTF-8, or not encoded with %: {error}") from error
+            raise Refusal(400, f"the URL must be percent-encoded UTF-8: {error}") from error
         self.path: str = path.removeprefix(root) if root else path
 
     def header(self, name: str) -> str | None:
-        """A header's value, None if there is none."""
+        """Return the value of a header, or None if it is absent. ``name`` must be lowercase."""
         value = self.headers.get(name.encode())
         return None if value is None else value.decode("latin-1")
 
     def seconds(self, name: str, default: float, most: float) -> float:
-        """A number of seconds out of the query."""
+        """Return a query parameter as a number of seconds, or raise ``HttpError`` if it is invalid."""
         text = self.query.get(name)
         if text is None:
             return default
@@ -145,29 +152,29 @@ class Request:
         except ValueError:
             value = -1.0
         if isnan(value) or not 0 <= value <= most:
-            raise Refusal(400, f"{name}={text!r:.80} is no number of seconds from 0 to {most:.10g}")
+            raise Refusal(400, f"{name} must be between 0 and {most:.10g} seconds, got {text!r:.80}")
         return value
 
     def number(self, name: str, default: int, least: int, most: int) -> int:
-        """A whole number out of the query."""
+        """Return a query parameter as an integer, or raise ``HttpError`` if it is invalid."""
         text = self.query.get(name)
         if text is None:
             return default
         if len(text) > 20 or not text.removeprefix("-").isdecimal() or not least <= int(text) <= most:
-            raise Refusal(400, f"{name}={text!r:.80} is no whole number from {least} to {most}")
+            raise Refusal(400, f"{name} must be an integer between {least} and {most}, got {text!r:.80}")
         return int(text)
 
     @property
     def timeout(self) -> float:
-        """How long the client is ready to wait."""
+        """The number of seconds that the client is willing to wait."""
         return self.seconds("timeout", 10.0, LONGEST_TIMEOUT)
 
     async def body(self) -> bytes:
-        """All of it.
+        """Read and return the entire body.
 
         Raises:
-            Refusal: it is too long, or does not come, or was dropped on its way.
-            Gone: nobody waits for an answer.
+            Refusal: If the body is too large, times out, or was dropped by the web server.
+            Gone: If the client disconnected.
         """
         announced = self.headers.get(b"content-length", b"0")
         if not announced.isdigit() or int(announced) > MOST_BODY_BYTES:
@@ -185,26 +192,31 @@ class Request:
         if not size and self._has_lost_its_body(int(announced)):
             raise Refusal(
                 400,
-                "the body was dropped on its way: some web servers do so if a request offers another protocol, as "
-                "HTTP/2. Send it without the header Upgrade",
+                "the request body was dropped, which some web servers do when a request offers a protocol "
+                "upgrade such as HTTP/2. Resend the request without the Upgrade header",
             )
         return b"".join(pieces)
 
     def _has_lost_its_body(self, announced: int) -> bool:
-        """Whether one that came empty was not sent so; of chunks nobody says before how long they are."""
+        """Return whether a body that arrived empty was sent with content. A chunked body declares no length."""
         return announced > 0 or (b"upgrade" in self.headers and b"transfer-encoding" in self.headers)
 
     async def next_piece(self) -> bytes:
-        """What comes next of the body, until ``is_whole``.  No more is read from the client meanwhile.
+        """Return the next chunk of the body. Nothing is read from the client between calls.
+
+        Call this method until ``is_complete`` is true.
 
         Raises:
-            Refusal, Gone: as ``body``.
+            Refusal: If the chunk does not arrive in time.
+            Gone: If the client disconnected.
         """
         try:
             async with asyncio.timeout(_BODY_SECONDS):
                 message = await self._receive()
         except TimeoutError as error:
-            raise Refusal(408, "the rest of the body did not come", {"connection": "close"}) from error
+            raise Refusal(
+                408, "timed out waiting for the rest of the request body", {"connection": "close"}
+            ) from error
         if message["type"] == "http.disconnect":
             raise Gone
         self.is_whole = not message.get("more_body", False)
@@ -212,12 +224,14 @@ class Request:
         return piece
 
     async def gone(self) -> None:
-        """Return once nobody waits for the answer any more.  For after the body."""
+        """Wait until the client disconnects. Any unread part of the body is discarded."""
         while (await self._receive())["type"] != "http.disconnect":
             pass
 
     async def drain(self) -> None:
-        """Read what is left for a while, and drop it: a client that is busy sending hears nothing."""
+        """Read and discard the rest of the body for a limited time, so that a sending client sees the
+        response.
+        """
         size = 0
         try:
             async with asyncio.timeout(_DRAIN_SECONDS):
@@ -231,26 +245,27 @@ class Request:
             pass
 
     def close(self) -> None:
-        """Its memory is free."""
+        """Return the request's memory to the budget."""
         self._budget.give_back(self._taken)
         self._taken = 0
 
 
 def _too_long() -> Refusal:
-    return Refusal(413, f"the body may have {MOST_BODY_BYTES} bytes at most", {"connection": "close"})
+    return Refusal(413, f"the request body must be at most {MOST_BODY_BYTES} bytes", {"connection": "close"})
 
 
 async def write(send: Send, answer: Answer, request: Request | None, budget: Budget) -> None:
-    """Send ``answer``, no faster than it is read.
+    """Send a response, no faster than the client reads it.
 
     Raises:
-        Refusal: there is no memory for it, and nothing was sent.
+        Refusal: If the memory budget is exhausted. Nothing has been sent in that case.
     """
     if answer.pieces is not None and request is not None:
         await _write_pieces(send, answer, answer.pieces, request)
         return
     body = answer.body
-    counted = len(body) if len(body) > _PIECE_BYTES else 0  # who changed something must hear of it
+    # Small responses are exempt, so that the acknowledgment of a write is never rejected.
+    counted = len(body) if len(body) > _PIECE_BYTES else 0
     budget.take(counted)
     try:
         await _begin(send, answer, None if answer.status in (204, 304) else len(body))
@@ -270,23 +285,25 @@ async def write(send: Send, answer: Answer, request: Request | None, budget: Bud
 
 
 async def in_time(future: RaftFuture[T], request: Request, seconds: float | None = None) -> T:
-    """What a command was answered.
+    """Wait for a command's future and return its result.
 
     Args:
-        seconds: how long the client waits, if it has another default than most.
+        seconds: The timeout, for routes whose default differs from that of ``Request.timeout``.
 
     Raises:
-        OutcomeUnknownError: nothing, for as long as the client waits.
+        OutcomeUnknownError: If the future does not complete within the timeout.
     """
     try:
         async with asyncio.timeout((request.timeout if seconds is None else seconds) + _GRACE_SECONDS):
             return await future
     except TimeoutError as error:
-        raise OutcomeUnknownError("no answer came in time: it may have been done, or may still be") from error
+        raise OutcomeUnknownError(
+            "timed out waiting for a response: the request may have been applied, or may still be"
+        ) from error
 
 
 def config_error(error: Exception) -> Refusal:
-    """What the client asked for makes no sense."""
+    """Return a 400 error for an invalid request."""
     return Refusal(400, str(error) if isinstance(error, ConfigError) else repr(error))
 
 
@@ -301,11 +318,13 @@ async def _begin(send: Send, answer: Answer, length: int | None) -> None:
 async def _write_pieces(
     send: Send, answer: Answer, pieces: AsyncGenerator[bytes, None], request: Request
 ) -> None:
-    """Send a long body piece by piece, until nobody reads it any more."""
+    """Stream a body until it ends or the client disconnects."""
     gone = asyncio.ensure_future(request.gone())
     try:
         async with aclosing(pieces):
-            piece = await anext(pieces, b"")  # first: it may be refused
+            # Fetch the first chunk before sending the headers, because the generator may still reject the
+            # request.
+            piece = await anext(pieces, b"")
             await _begin(send, answer, None)
             while piece and not gone.done():
                 await send({"type": "http.response.body", "body": piece, "more_body": True})

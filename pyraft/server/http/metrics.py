@@ -1,4 +1,4 @@
-"""What Prometheus reads at ``/metrics``: the numbers of the server, of its clients' requests, and of its state."""
+"""The Prometheus metrics at ``/metrics``, which cover the Raft server, client requests and the state machine."""
 
 from __future__ import annotations
 
@@ -26,46 +26,56 @@ from .messages import Answer, Refusal
 if TYPE_CHECKING:
     from ..gateway.gateway import Gateway
 
-REQUESTS = Metric("requests_total", COUNTER, TIMES, "Requests of clients that were answered here.")
+REQUESTS = Metric("requests_total", COUNTER, TIMES, "Client requests that this server has responded to.")
 REQUEST_SECONDS = Metric(
-    "request_seconds", HISTOGRAM, SECONDS, "From reading a request to its answer; streams are left out."
+    "request_seconds", HISTOGRAM, SECONDS, "Time from receiving a request to its response, excluding streams."
 )
-WATCHERS = Metric("watchers", GAUGE, TIMES, "Streams of changes and of loans that clients read here.")
+WATCHERS = Metric("watchers", GAUGE, TIMES, "Open streams of key changes and grants on this server.")
 WATCHES_RESTARTED = Metric(
     "watches_restarted_total",
     COUNTER,
     TIMES,
-    "A watch got the whole state again: it was too far behind, or a backup was restored.",
+    "Watches that were reset with a full snapshot, because they fell too far behind or a backup was "
+    "restored.",
 )
 STATE = (
-    Metric("keys", GAUGE, TIMES, "Keys in the Store."),
-    Metric("state_bytes", GAUGE, BYTES, "What the Store's keys, values and items take in memory, about."),
-    Metric("tickets", GAUGE, TIMES, "Locks and items that are lent, and clients that wait for one."),
-    Metric("loans", GAUGE, TIMES, "Of these: lent."),
-    Metric("waiting_for_loans", GAUGE, TIMES, "Of these: waiting."),
-    Metric("sessions", GAUGE, TIMES, "Open sessions of clients."),
+    Metric("keys", GAUGE, TIMES, "Keys in the key-value store."),
+    Metric(
+        "state_bytes",
+        GAUGE,
+        BYTES,
+        "Approximate memory used by the keys, values and queue items in the key-value store.",
+    ),
+    Metric("tickets", GAUGE, TIMES, "Granted and waiting requests for locks and queue items."),
+    Metric("loans", GAUGE, TIMES, "Locks and queue items that are currently granted."),
+    Metric("waiting_for_loans", GAUGE, TIMES, "Requests that are waiting for a lock or a queue item."),
+    Metric("sessions", GAUGE, TIMES, "Open client sessions."),
     Metric(
         "commands_repeated_total",
         COUNTER,
         TIMES,
-        "A command came again, and was not applied again; each server counts as it applies the log.",
+        "Retried commands that were deduplicated. Each server counts them as it applies the log.",
     ),
 )
 SESSIONS_ENDED = Metric(
     "sessions_ended_total",
     COUNTER,
     TIMES,
-    'By why: "client" (it said so), "silence" (of the client), "ttl" (the time of a key was over).',
+    'Ended sessions by reason: "client" (closed by the client), "silence" (expired), "ttl" (the TTL of a '
+    "key elapsed).",
 )
 SERVER_METRICS = (REQUESTS, REQUEST_SECONDS, WATCHERS, WATCHES_RESTARTED, *STATE, SESSIONS_ENDED)
-"""What ``/metrics`` has beside the numbers of ``pyraft.metrics.collector``."""
+"""The metrics that ``/metrics`` exports in addition to those of ``pyraft.metrics.collector``."""
 
 
 class Requests:
-    """Counts them.  Any thread: clients in the server's own process have loops of their own.
+    """Request counts and latencies by route.
+
+    ``add`` is thread-safe, because in-process clients run their own event loops.
 
     Attributes:
-        watchers, watches_restarted: as the metrics say.
+        watchers: The number of open event streams.
+        watches_restarted: The number of times that a watch was reset with a full snapshot.
     """
 
     def __init__(self, lock: AbstractContextManager[Any]) -> None:
@@ -76,7 +86,7 @@ class Requests:
         self._seconds: dict[str, Histogram] = {}
 
     def add(self, route: str, code: int, seconds: float) -> None:
-        """One to ``route`` was answered with ``code``."""
+        """Record a request to ``route`` that completed with the status ``code``."""
         with self._lock:
             self._counts[route, code] += 1
             histogram = self._seconds.get(route)
@@ -85,7 +95,7 @@ class Requests:
             histogram.add(seconds)
 
     def families(self, server: str) -> Iterator[Any]:
-        """For prometheus_client."""
+        """Yield the counters as ``prometheus_client`` metric families."""
         with self._lock:
             numbers = dict(self._counts)
             buckets = {route: buckets_of(histogram) for route, histogram in self._seconds.items()}
@@ -102,7 +112,7 @@ class Requests:
 
 
 class _Everything:
-    """As a registry has it; the one that programs share is left alone."""
+    """A stand-in for a Prometheus registry, so that the application's global registry is not modified."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -129,7 +139,7 @@ def _one(metric: Metric, server: str, value: int) -> Any:
 
 
 def _state_of(gateway: Gateway) -> tuple[int | None, ...]:
-    """A value for each of ``STATE``; None = the state machine here has no such thing."""
+    """Return a value for each metric in ``STATE``, or None where it does not apply to the state machine."""
     store, sessions = gateway.store, gateway.fsm
     of_store: tuple[int | None, ...] = (None,) * 5
     if store is not None:
@@ -141,10 +151,12 @@ def _state_of(gateway: Gateway) -> tuple[int | None, ...]:
 
 
 def exposition(gateway: Gateway) -> Answer:
-    """All of it as text."""
+    """Return all metrics in the Prometheus text format."""
     try:
         from prometheus_client import exposition
     except ImportError as error:
-        raise Refusal(501, "metrics need one more package: pip install 'pyraft-consensus[server]'") from error
+        raise Refusal(
+            501, "metrics require the package prometheus_client: pip install 'pyraft-consensus[server]'"
+        ) from error
     text: bytes = exposition.generate_latest(_Everything(gateway))
     return Answer(200, text, {"content-type": exposition.CONTENT_TYPE_LATEST})

@@ -1,15 +1,12 @@
-"""uvicorn's connections, with the limits that it leaves to a proxy: how many, how long silent, how long a head.
+"""uvicorn's HTTP protocol, extended so that the server can run without a reverse proxy.
 
-Needs the extra ``server``.
+- It limits the number of connections, the time that a client may stall, and the size of a request head.
+- It ignores protocol upgrades, such as the HTTP/2 offers of curl and Java. httptools ends such a request
+  after its head and treats the body as data of the new protocol, so a value would be stored as empty. The
+  head is therefore parsed again without the ``Upgrade`` header.
+- It percent-encodes non-ASCII bytes in the request line, which curl sends as the user typed them.
 
-Requests that offer another protocol, as curl and Java offer HTTP/2: here they are requests as any other.
-
-httptools takes such a request to be complete behind its head, and its body for something else: a value would be stored
-as an empty one.  So that head is read again, without the offer.
-
-Needs the extra ``server``.
-
-The first line of a request as people type it: curl sends letters that addresses do not have as they are.
+This module requires the ``server`` extra.
 """
 
 from __future__ import annotations
@@ -30,20 +27,20 @@ from .messages import NAMES, receipt_for
 
 MOST_CONNECTIONS = 2048
 _MOST_HEAD_BYTES = 64 * 1024
-"""Also of what is neither head nor body, and comes between or behind the pieces of a body."""
+"""Also limits the data between and after the chunks of a body, such as trailers."""
 _SPARE_FILES = 32
-"""Of those that this process may open: for snapshots, and for connections to other members."""
+"""File descriptors reserved for snapshots and for connections to other members."""
 _HEAD_SECONDS = 30.0
-"""So long a client may take to send the first line and the headers."""
+"""Seconds that a client may take to send the request line and the headers."""
 _STALLED_SECONDS = 30.0
-"""So long a client may read nothing of what was sent to it."""
+"""Seconds that a client may go without reading a pending response."""
 
 
 _NO_ASCII = re.compile(rb"[\x80-\xff]")
 
 
 class Connection(HttpToolsProtocol):
-    """One connection of a client."""
+    """A client connection."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -51,20 +48,24 @@ class Connection(HttpToolsProtocol):
         self._is_refused = False
         self._names: tuple[str, ...] = ()
         self._has_moved = False
-        self._is_between = True  # two requests
-        self._idle_bytes = 0  # since something could be done with what comes
+        self._is_between = True  # Whether the parser is between two requests.
+        self._idle_bytes = 0  # Bytes received since the parser last completed a head or delivered body data.
         self._head_timer: asyncio.TimerHandle | None = None
         self._stalled_timer: asyncio.TimerHandle | None = None
         self._descriptor = -1
 
     def connection_made(self, transport: Any) -> None:
-        """Take it, or refuse it once it asks for something: an answer before that might be missed."""
+        """Accept the connection, or mark it for rejection if a limit is reached.
+
+        The rejection is sent only once a request arrives, because the client might miss an earlier response.
+        """
         accepted = transport.get_extra_info("socket")
         if accepted is not None:
             self._descriptor = accepted.fileno()
             note_accepted(self._descriptor)
         if accepted is not None and accepted.family in (socket.AF_INET, socket.AF_INET6):
-            # asyncio does so for sockets that it made itself.  Else a body waits 40 ms behind its headers.
+            # asyncio sets this option only on sockets that it creates. Without it, a body is delayed by 40 ms
+            # after its headers.
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if len(self.connections) >= MOST_CONNECTIONS or self._descriptor >= _most_files():
             self._is_refused = True
@@ -82,7 +83,9 @@ class Connection(HttpToolsProtocol):
             super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Parse on, unless the head gets too long, or what stands behind a body: all of it is kept."""
+        """Parse the data, and reject a head or trailer that exceeds the limit, because the parser buffers all
+        of it.
+        """
         if self._is_refused:
             self._refuse(
                 b"503 Service Unavailable", b"too many connections are open: ask another member", data
@@ -97,7 +100,7 @@ class Connection(HttpToolsProtocol):
             else:
                 self._refuse(b"431 Request Header Fields Too Large", b"the address and headers are too long")
         elif self.cycle is not None and self.cycle.response_complete:
-            # uvicorn waits for ever behind an empty line, or the rest of a body that was refused.
+            # After an empty line or the rest of a rejected body, uvicorn would otherwise wait forever.
             self._unset_keepalive_if_required()
             self.timeout_keep_alive_task = self.loop.call_later(
                 self.timeout_keep_alive, self.timeout_keep_alive_handler
@@ -105,14 +108,16 @@ class Connection(HttpToolsProtocol):
 
     @property
     def _owes_an_answer(self) -> bool:
-        """Whether a refusal would stand in the place of another answer: what was asked for may have been done."""
+        """Whether a response is pending. The client would mistake an error for it, although its request may
+        have been applied.
+        """
         cycle = self.cycle
         if cycle is None or cycle.response_complete:
             return False
         return bool(self.pipeline) or cycle.response_started or not cycle.more_body
 
     def send_400_response(self, msg: str) -> None:
-        """What has come is no HTTP."""
+        """Reject data that is not valid HTTP."""
         if self._owes_an_answer:
             self.transport.abort()
         else:
@@ -134,7 +139,7 @@ class Connection(HttpToolsProtocol):
             self.transport.close()
 
     def on_message_begin(self) -> None:
-        """A request begins."""
+        """Attach the certificate names to a new request, and start the timeout for its head."""
         self._is_between = False
         super().on_message_begin()
         self.scope["extensions"] = {NAMES: self._names}
@@ -142,7 +147,7 @@ class Connection(HttpToolsProtocol):
         self._head_timer = self.loop.call_later(_HEAD_SECONDS, self.transport.abort)
 
     def on_headers_complete(self) -> None:
-        """The rest is for the application."""
+        """Pass the request to the application, unless its head is about to be parsed again."""
         if self.parser.is_at_offer:
             return
         self._has_moved = True
@@ -150,43 +155,45 @@ class Connection(HttpToolsProtocol):
         super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:
-        """A piece of it."""
+        """Record progress, and pass a chunk of the body to the application."""
         self._has_moved = True
         super().on_body(body)
 
     def on_message_complete(self) -> None:
-        """All is there."""
+        """Finish the request, unless its head is about to be parsed again."""
         if self.parser.is_at_offer:
             return
         self._has_moved = self._is_between = True
         super().on_message_complete()
 
     def pause_writing(self) -> None:
-        """It reads more slowly than we write: give it a while."""
+        """Start the stall timeout, because the client reads more slowly than the server writes."""
         super().pause_writing()
         _cancel(self._stalled_timer)
         self._stalled_timer = self.loop.call_later(_STALLED_SECONDS, self.transport.abort)
 
     def resume_writing(self) -> None:
-        """It has read."""
+        """Cancel the stall timeout."""
         _cancel(self._stalled_timer)
         super().resume_writing()
 
     def timeout_keep_alive_handler(self) -> None:
-        """It has been idle.  Closing waits until all is read, and must not do so for ever."""
+        """Close an idle connection. Closing waits for the client to read all data, so it needs a timeout too."""
         super().timeout_keep_alive_handler()
         _cancel(self._stalled_timer)
         self._stalled_timer = self.loop.call_later(_STALLED_SECONDS, self.transport.abort)
 
 
 def _most_files() -> int:
-    """Number of the first file that is not for clients.  The system gives out the lowest that is free."""
+    """Return the lowest file descriptor that clients may not use. The OS always assigns the lowest free
+    number.
+    """
     most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return 1 << 31 if most == resource.RLIM_INFINITY else most - min(_SPARE_FILES, most // 2)
 
 
 def names_in(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
-    """The common name and the DNS names of a certificate that was verified, as ``ssl`` gives it."""
+    """Return the common name and DNS names of a verified certificate in the format of ``ssl.getpeercert``."""
     if not certificate:
         return ()
     subject = [pair for part in certificate.get("subject", ()) for pair in part]
@@ -200,15 +207,15 @@ def _cancel(timer: asyncio.TimerHandle | None) -> None:
 
 
 class Parser:
-    """httptools' parser of requests, which never stops at an offer."""
+    """A wrapper for the httptools request parser that ignores protocol upgrades."""
 
     def __init__(
         self, parser: Any, latest_head: Callable[[], tuple[bytes, list[tuple[bytes, bytes]]]]
     ) -> None:
-        """Take over ``parser``.
+        """Wrap ``parser``.
 
         Args:
-            latest_head: target and headers of the request that was read last.
+            latest_head: A function that returns the target and headers of the most recently parsed request.
         """
         self._parser = parser
         self._latest_head = latest_head
@@ -218,15 +225,17 @@ class Parser:
 
     @property
     def is_at_offer(self) -> bool:
-        """Whether the request that is being read will come again; CONNECT asks for nothing that we have."""
+        """Whether the current request offers an upgrade and will be parsed again. This excludes CONNECT,
+        which is unsupported.
+        """
         return bool(self._parser.should_upgrade()) and self._parser.get_method() != b"CONNECT"
 
     def feed_data(self, data: bytes) -> None:
-        """Read on.
+        """Parse more data.
 
         Raises:
-            HttpParserError: it is no HTTP.
-            HttpParserUpgrade: behind a CONNECT.
+            HttpParserError: If the data is not valid HTTP.
+            HttpParserUpgrade: After a CONNECT request.
         """
         rest: bytes | memoryview = data
         while True:
@@ -250,7 +259,7 @@ def _lines(headers: Iterable[tuple[bytes, bytes]]) -> Iterable[bytes]:
 
 
 def encoded(data: bytes) -> bytes:
-    """``data``, with which a request begins, and such letters of its first line as addresses have them: ö as %C3%B6."""
+    """Percent-encode the non-ASCII bytes in the request line at the start of ``data``, such as ö to %C3%B6."""
     end = data.find(b"\n")
     line = data if end < 0 else data[:end]
     if line.isascii():

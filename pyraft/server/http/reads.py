@@ -1,4 +1,4 @@
-"""A look at the state machine that counts only if its state is still the one that was confirmed."""
+"""Read from the state machine, retrying if its state was replaced after the read index was confirmed."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ T = TypeVar("T")
 async def read_fresh(
     gateway: Gateway, look: Callable[[], Awaitable[T]], max_age: float, timeout: float, seen: int = 0
 ) -> T:
-    """What ``look`` finds after ``Gateway.refresh``.
+    """Wait for ``Gateway.refresh``, and then call ``look`` and return its result.
 
-    In between the state machine may be given a backup that is never committed; then both are done again.
+    Between the two steps, the state machine may be restored from a backup that is never committed. Both steps
+    are repeated if the state was replaced.
 
     Raises:
-        ReadTimeoutError: also if that went on for ``timeout`` seconds.
+        ReadTimeoutError: If the refresh times out, or the state keeps being replaced for ``timeout`` seconds.
     """
     now = asyncio.get_running_loop().time
     deadline = now() + timeout
@@ -32,4 +33,6 @@ async def read_fresh(
             return found
         timeout = deadline - now()
         if timeout <= 0:
-            raise ReadTimeoutError("a snapshot or a backup replaced the state while it was read: ask again")
+            raise ReadTimeoutError(
+                "a snapshot or a backup replaced the state during the read; retry the request"
+            )

@@ -1,4 +1,4 @@
-"""What each address of ``/v1`` does."""
+"""The routing table and the request handlers of the ``/v1`` API."""
 
 from __future__ import annotations
 
@@ -30,19 +30,22 @@ T = TypeVar("T")
 
 _PREFIX = "/v1/"
 _AT_ROOT = ("/metrics", "/status", "/health", "/ready")
-"""Also there, where Prometheus and balancers look by themselves."""
+"""Routes that are also served without the prefix, where Prometheus and load balancers expect them."""
 _READY_SECONDS = 5.0
 _TYPED = 10
-"""So many parameters are looked at for slips: each takes 25 µs, and thousands fit into a request."""
+"""The number of query parameters checked for typos. Each check takes 25 µs, and a request can have thousands."""
 _MEMBERS_SECONDS = 2.0
-"""So long a list of members waits for a leader who confirms it."""
+"""Seconds that the member list waits for a leader to confirm it."""
 
 
 class Route(NamedTuple):
-    """A way to answer, and the right that it takes; without ``serve`` it is a stream of changes.
+    """A request handler and the right that it requires.
 
     Attributes:
-        takes: its parameters, where a misspelt one would do harm.  Others are passed over.
+        serve: The handler, or None for a stream of key changes or grants.
+        right: The required right, or None if the route is public.
+        takes: The query parameters to check for typos, on routes where a typo would do harm. Other unknown
+            parameters are ignored.
     """
 
     serve: Callable[[Gateway, Request, str], Awaitable[Answer]] | None
@@ -51,37 +54,40 @@ class Route(NamedTuple):
 
     @property
     def is_endless(self) -> bool:
-        """Whether it goes on until the client goes."""
+        """Whether the response is a stream that lasts until the client disconnects."""
         return self.serve is None or self.serve is _look
 
     def check(self, request: Request) -> None:
-        """Raise Refusal if a parameter is misspelt: with ``tll=60`` a key would stay for ever."""
+        """Raise ``HttpError`` if a parameter is misspelled. With ``tll=60``, for example, a key would never
+        expire.
+        """
         for name in islice(request.query, _TYPED):
             meant = [] if name in self.takes else get_close_matches(name[:80].lower(), self.takes, 1)
             if meant:
-                raise Refusal(400, f"{name!r:.80} is no parameter here: did you mean {meant[0]!r}?")
+                raise Refusal(400, f"unknown parameter {name!r:.80}: did you mean {meant[0]!r}?")
 
 
 def find_route(request: Request) -> tuple[Route, str]:
-    """Who answers ``request``, and the rest of its path.
+    """Return the route for a request, and the key or id in its path.
 
     Raises:
-        Refusal: nobody does.
+        Refusal: If the path is unknown or does not support the method.
     """
     if request.path in ("", "/"):
         return _route({"GET": Route(serve_page, None)}, request), ""
     path = f"/v1{request.path}" if request.path in _AT_ROOT else request.path
     if not path.startswith(_PREFIX):
-        raise Refusal(404, f"there is nothing at {request.path!r:.200}: everything is below {_PREFIX}")
+        raise Refusal(404, f"unknown path {request.path!r:.200}: API paths start with {_PREFIX}")
     place, _, name = path.removeprefix(_PREFIX).partition("/")
     if name and place in _NAMED:
         place = f"{place}/"
         id, _, verb = name.rpartition("/")
-        # An id may end so, too.  Only who deletes can mean one: a PUT for a POST must not add a member "n4/join".
+        # An id may itself end with such a suffix, but only DELETE interprets it that way. A PUT sent by
+        # mistake instead of a POST must not add a member named "n4/join".
         if id and f"{place}/{verb}" in _ROUTES and request.method != "DELETE":
             place, name = f"{place}/{verb}", id
     elif name or place not in _ROUTES:
-        raise Refusal(404, f"there is nothing at {request.path!r:.200}")
+        raise Refusal(404, f"unknown path {request.path!r:.200}")
     return _route(_ROUTES[place], request), name
 
 
@@ -89,7 +95,11 @@ def _route(methods: dict[str, Route], request: Request) -> Route:
     route = methods.get("GET" if request.method == "HEAD" else request.method)
     if route is None:
         allowed = ", ".join(methods)
-        raise Refusal(405, f"{request.method:.20} does nothing here: use {allowed}", {"allow": allowed})
+        raise Refusal(
+            405,
+            f"method {request.method:.20} is not allowed for this path: use {allowed}",
+            {"allow": allowed},
+        )
     return route
 
 
@@ -100,7 +110,7 @@ def _store(gateway: Gateway) -> Store:
 
 
 async def _fresh(gateway: Gateway, request: Request, look: Callable[[Store], T]) -> T:
-    """What ``look`` finds in the store, as old as the client allows."""
+    """Call ``look`` on the key-value store once it is as recent as the request's ``max_age`` requires."""
     store = _store(gateway)
 
     async def at_once() -> T:
@@ -112,11 +122,11 @@ async def _fresh(gateway: Gateway, request: Request, look: Callable[[Store], T])
 async def _get_key(gateway: Gateway, request: Request, key: str) -> Answer:
     entry = await _fresh(gateway, request, lambda store: store.get(key))
     if entry is None:
-        raise Refusal(404, f"there is no key {key!r:.200}")
+        raise Refusal(404, f"key {key!r:.200} not found")
     headers = {
         "etag": f'"{entry.revision}"',
         "content-type": "application/octet-stream",
-        "content-security-policy": "default-src 'none'; sandbox",  # a value may be a page with a program
+        "content-security-policy": "default-src 'none'; sandbox",  # A value may be an HTML page with scripts.
     }
     if request.header("if-none-match") == headers["etag"]:
         return Answer(304, b"", headers)
@@ -127,7 +137,7 @@ async def _put_key(gateway: Gateway, request: Request, key: str) -> Answer:
     _store(gateway)
     ttl = request.seconds("ttl", 0.0, extensions.LONGEST_TTL)
     if "ttl" in request.query and ttl < SHORTEST_TTL:
-        raise Refusal(400, f"ttl={ttl:g} is too short: the least is {SHORTEST_TTL:g} seconds")
+        raise Refusal(400, f"ttl must be at least {SHORTEST_TTL:g} seconds, got {ttl:g}")
     expect = _expectation(request, key)
     command = commands.write({key: await request.body()}, expect=expect, bound=ttl > 0)
     revision = await in_time(gateway.apply(command, request.timeout, ttl), request)
@@ -139,7 +149,7 @@ async def _delete_key(gateway: Gateway, request: Request, key: str) -> Answer:
     command = commands.write(deletes=[key], expect=_expectation(request, key))
     revision = await in_time(gateway.apply(command, request.timeout), request)
     if not revision:
-        raise Refusal(404, f"there is no key {key!r:.200}")
+        raise Refusal(404, f"key {key!r:.200} not found")
     return Answer(204)
 
 
@@ -148,21 +158,26 @@ async def _add_to_key(gateway: Gateway, request: Request, key: str) -> Answer:
     most = commands.LARGEST_NUMBER
     amount = request.number("add", 1, -most, most)
     if "add" not in request.query and await request.body():
-        raise Refusal(400, "POST adds to a number, as with ?add=5, and takes no value: to set one, use PUT")
+        raise Refusal(
+            400, "POST increments a counter (for example, ?add=5) and takes no body: use PUT to set a value"
+        )
     number = await in_time(gateway.apply(commands.add(key, amount), request.timeout), request)
     return Answer(200, b"%d\n" % number, {"content-type": "text/plain"})
 
 
 def _expectation(request: Request, key: str) -> dict[str, int]:
-    """The revision that the key must have, by the headers that HTTP has for it."""
+    """Return the compare-and-set condition from the ``If-Match`` and ``If-None-Match`` headers."""
     match, none_match = request.header("if-match"), request.header("if-none-match")
     if none_match is not None and none_match.strip() != "*":
-        raise Refusal(400, "If-None-Match may be * here: there is no such key")
+        raise Refusal(400, "If-None-Match must be * for a write, which requires that the key does not exist")
     if match is None:
         return {} if none_match is None else {key: 0}
     revision = match.strip().strip('"')
     if not revision.isdecimal() or len(revision) > 19 or none_match is not None:
-        raise Refusal(400, f"If-Match {match!r:.80} is no revision: use the ETag of the key")
+        raise Refusal(
+            400,
+            f"If-Match must be the key's ETag and cannot be combined with If-None-Match, got {match!r:.80}",
+        )
     return {key: int(revision)}
 
 
@@ -191,7 +206,7 @@ async def _apply(gateway: Gateway, request: Request, name: str) -> Answer:
 
 
 def _without_bytes(value: Any) -> Any:
-    """What a command returned, for JSON: bytes as text, or in base64 where they are none."""
+    """Convert a command's result for JSON. Bytes become text, or base64 if they are not valid UTF-8."""
     match value:
         case bytes():
             try:
@@ -210,13 +225,14 @@ def _key_of(key: Any) -> Any:
 
 
 async def _members(gateway: Gateway, request: Request, name: str) -> Answer:
-    with suppress(ReadTimeoutError, UnsupportedProtocolError):  # then it says what it knows
+    # Without a confirmation, respond with the local configuration.
+    with suppress(ReadTimeoutError, UnsupportedProtocolError):
         await gateway.refresh(0.0, min(request.timeout, _MEMBERS_SECONDS))
     return in_json(200, {"members": await _everybody(gateway)})
 
 
 async def _everybody(gateway: Gateway) -> list[dict[str, Any]]:
-    """All members, with what each says of itself if it answers."""
+    """Return all members, including each one's description of itself if it responds."""
     members = gateway.raft.get_configuration().configuration.servers
     answers = await asyncio.gather(*(_ask(gateway, member.id) for member in members))
     peers = gateway.raft.status().peers
@@ -237,7 +253,7 @@ async def _everybody(gateway: Gateway) -> list[dict[str, Any]]:
 async def _ask(gateway: Gateway, id: str) -> dict[str, Any]:
     try:
         return {**await gateway.who(id), "answers": True}
-    except RaftError as error:  # of hashicorp/raft nobody hears how they are, though they may be well
+    except RaftError as error:  # A hashicorp/raft server does not support this RPC but may be healthy.
         return {
             "answers": None if isinstance(error, UnsupportedProtocolError) else False,
             "error": str(error),
@@ -253,16 +269,16 @@ async def _change_member(verb: str, gateway: Gateway, request: Request, id: str,
 async def _put_member(gateway: Gateway, request: Request, id: str) -> Answer:
     vote = request.query.get("vote", "true")
     if vote not in ("true", "false"):
-        raise Refusal(400, f"vote={vote!r:.80} is neither true nor false")
+        raise Refusal(400, f"vote must be true or false, got {vote!r:.80}")
     try:
         address = (await request.body()).decode().strip()
     except UnicodeDecodeError as error:
-        raise Refusal(400, "the body is no address: host:port") from error
+        raise Refusal(400, "the body must be an address of the form host:port") from error
     return await _change_member("add" if vote == "true" else "add-nonvoter", gateway, request, id, address)
 
 
 async def _take_in(gateway: Gateway, request: Request, id: str) -> Answer:
-    """For a server with an empty disk that wants to be a member."""
+    """Handle the join request of a server with an empty data directory."""
     address = (await request.body()).decode(errors="replace").strip()
     return await _change_member("join", gateway, request, id, address)
 
@@ -276,7 +292,7 @@ async def _let_lead(gateway: Gateway, request: Request, id: str) -> Answer:
 
 
 async def _status(gateway: Gateway, request: Request, name: str) -> Answer:
-    """The whole cluster, as far as its members answer; ``alone``: only this one."""
+    """Return the status of the cluster, or only of this member if the query contains ``alone``."""
     me = gateway.describe()
     if "alone" in request.query:
         return in_json(200, me)
@@ -303,7 +319,7 @@ async def _health(gateway: Gateway, request: Request, name: str) -> Answer:
 
 
 async def _ready(gateway: Gateway, request: Request, name: str) -> Answer:
-    """Whether it holds all that was acknowledged when the question came."""
+    """Succeed once this member has applied every write that was acknowledged before the request arrived."""
     await gateway.refresh(0.0, _READY_SECONDS)
     return in_json(200, {"ready": True})
 
@@ -359,7 +375,9 @@ _ROUTES: dict[str, dict[str, Route]] = {
     "health": {"GET": Route(_health, None)},
     "ready": {"GET": Route(_ready, None)},
 }
-"""By place (with a slash if a name follows, and what comes behind that) and method."""
+"""Routes by resource and method. A slash after the resource stands for a name, and may be followed by
+"/action".
+"""
 
 _LABELS = {
     route: _PREFIX + place.replace("//", "/*/") + "*" * place.endswith("/")
@@ -369,5 +387,5 @@ _LABELS = {
 
 
 def label_of(route: Route) -> str:
-    """What metrics call it, whatever key or member was asked for."""
+    """Return the route's label for metrics, with any key or id replaced by ``*``."""
     return _LABELS.get(route, "none")

@@ -1,8 +1,7 @@
-"""The addresses for programs: sessions, and many reads at once.  Bodies are msgpack.
+"""The routes that client libraries use: sessions and batched reads in msgpack, and the stream of grants.
 
-What is lent to a session, as server-sent events.
-
-Any member tells what it knows.  One that is behind may show an earlier loan: clients compare tickets.
+Any member can stream a session's grants as server-sent events. A lagging member may report an outdated grant,
+which clients detect by comparing tickets.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from .watch import Watches
 
 _MSGPACK = {"content-type": "application/msgpack"}
 _ROOM = 4096
-"""For what stands around a single command in a body."""
+"""Bytes of a request body reserved for the envelope around a single command."""
 
 _PIECE_BYTES = 64 * 1024
 
@@ -34,7 +33,7 @@ async def open_session(gateway: Gateway, request: Request, name: str) -> Answer:
     ttl = request.seconds("ttl", 10.0, LONGEST_TTL)
     opened = await in_time(gateway.open_session(ttl, request.timeout), request)
     most = min(opened.most_command_bytes, MOST_BODY_BYTES - _ROOM)
-    # Then a client sends no commands of a Store.
+    # This header tells the client not to send key-value store commands.
     kind = {} if gateway.store is not None else {"pyraft-state": "other"}
     return Answer(200, pack([VERSION, opened.id, most]), _MSGPACK | kind)
 
@@ -56,7 +55,7 @@ async def read(gateway: Gateway, request: Request, name: str) -> Answer:
         case [1, float() | int() as max_age, int(seen), reads, *_] if 0 <= max_age <= inf and seen >= 0:
             reads = check_reads(reads)
         case _:
-            raise ConfigError("the body is no [1, max_age, seen, [read, ...]] in msgpack")
+            raise ConfigError("the body must be [1, max_age, seen, [read, ...]] in msgpack")
 
     async def look() -> Answers:
         if any(map(is_query, reads)):
@@ -67,39 +66,41 @@ async def read(gateway: Gateway, request: Request, name: str) -> Answer:
 
 
 def session_id(text: str) -> int:
-    """The session that an address names.
+    """Parse the session id in a path.
 
     Raises:
-        Refusal: it can be none.
+        Refusal: If ``text`` is not a valid session id.
     """
     if not text.isascii() or not text.isdecimal() or len(text) > 19 or not 0 < int(text) < 1 << 63:
-        raise Refusal(404, f"{text!r:.80} is no id of a session")
+        raise Refusal(404, f"invalid session id {text!r:.80}")
     return int(text)
 
 
 def ttl_of_session(request: Request) -> float:
-    """With which the client opened its session, if it says so: else 0."""
+    """Return the TTL that the client opened its session with, or 0 if the request omits it."""
     return request.seconds("ttl", 0.0, LONGEST_TTL)
 
 
 def _packed(found: Answers) -> Answer:
-    return Answer(200, pack([VERSION, found.index, found.answers]), {**_MSGPACK})  # more is added to them
+    # Copy the headers, because the caller adds to them.
+    return Answer(200, pack([VERSION, found.index, found.answers]), {**_MSGPACK})
 
 
 async def serve_news(
     gateway: Gateway, watches: Watches, name: str, request: Request, receive: Receive, send: Send
 ) -> None:
-    """Tell a client what its session has, and then what it is lent.
+    """Stream a session's current grants, and then each new grant.
 
     Raises:
-        SessionEndedError: there is no such session.
+        SessionEndedError: If the session is not open.
     """
     store, sessions = gateway.store, gateway.fsm
     if store is None or not isinstance(sessions, Sessions):
-        raise Refusal(501, "the state machine here lends nothing")
+        raise Refusal(501, "this server's state machine has no locks or queues")
     session, ttl = session_id(name), ttl_of_session(request)
     if not sessions.is_open(session, ttl=ttl):
-        await gateway.refresh(0.0, request.timeout)  # it may be new, and we behind
+        # The session may be so new that this member has not applied it yet.
+        await gateway.refresh(0.0, request.timeout)
         if not sessions.is_open(session, ttl=ttl):
             raise SessionEndedError(session)
     await watches.stream(receive, send, lambda send: _follow(store, sessions, watches, session, ttl, send))
@@ -108,7 +109,7 @@ async def serve_news(
 async def _follow(
     store: Store, sessions: Sessions, watches: Watches, session: int, ttl: float, send: Send
 ) -> None:
-    told: set[int] | None = None  # tickets
+    told: set[int] | None = None  # The tickets that have been sent to the client.
     while not watches.is_over:
         news = watches.news
         loans = store.loans(session)
@@ -125,7 +126,7 @@ async def _follow(
 
 
 def _pieces(loans: Iterable[Loan], is_whole: bool) -> Iterator[dict[str, object]]:
-    """One event, or several if there is much in it."""
+    """Yield the grants as one event, or as several if they are large."""
     shown: list[dict[str, object]] = []
     size = 0
     for loan in loans:

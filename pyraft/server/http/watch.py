@@ -1,19 +1,16 @@
-"""Server-sent events: what changes in the store, for any number of watches at once.
+"""Stream changes of the key-value store to any number of watches as server-sent events.
 
-One subscription wakes them all.  Each goes on from its own cursor, so that nothing waits in memory for a slow reader;
-who is too far behind gets the whole state.
+One store subscription wakes all watches. Each watch continues from its own cursor, so nothing is buffered for
+a slow client. A watch that falls too far behind is reset with a full snapshot.
 
-Ids of events: up to where a watch knows the store, and in which history.
+An event id encodes a cursor: a log index and a checksum of the log's history. The index alone is not enough.
+A cluster that is recreated, or that continues after losing the end of its log, reuses indexes for different
+entries, and a client that resumed there would permanently miss changes. Older servers and clients accept only
+ids of up to 19 decimal digits. An older server parses such an id as an index that it has not reached, and
+sends a full snapshot.
 
-An index alone is not enough.  A cluster that is set up anew, or goes on after it lost the end of its log, comes past
-the same indexes again with other entries, and who resumed there would miss some for good.
-
-Older servers and clients take decimal digits only, 19 at most.  An older server reads the whole id as an index that it
-has not reached, and tells the whole state.
-
-Whether this member hears of its cluster: one question for all who listen here.
-
-A member that was removed, or is cut off, gets no news.  Who waits for some has to wait elsewhere.
+A member that is removed or partitioned receives no changes. It therefore ends its streams when it loses
+contact with the leader, so that clients reconnect to another member.
 """
 
 from __future__ import annotations
@@ -35,18 +32,22 @@ from .messages import Receive, Refusal, Request, Send
 
 MOST_WATCHES = 1024
 _SIGN_SECONDS = 5.0
-"""Between two signs of life on a quiet watch."""
+"""Seconds between keepalives on an idle stream."""
 _AGAIN_SECONDS = 0.5
-"""Before who listens here is sent elsewhere, as we do not hear of the cluster."""
+"""Seconds to wait before ending a stream because this member has lost contact with the leader."""
 _PIECE_BYTES = 64 * 1024
 _PAUSE_EACH = 0.0001
-"""Seconds for each watch between two rounds: requests have to get a turn, too."""
+"""Seconds of delay per open watch between wake-ups, so that watches do not starve other requests."""
 _MOST_KEPT = 64
 _PAUSE_EACH_KEY = 0.00002
 _LONGEST_PAUSE = 2.0
-"""Seconds between two copies of the whole state, by how many keys it has, while one is being told."""
+"""The maximum number of seconds between two copies of the state while one is being sent. The delay grows with
+the number of keys.
+"""
 _MOST_SHARED_BYTES = 32 * 1024 * 1024
-"""Of a state whose events are kept while they are being told: to make them takes longer than to send them."""
+"""The maximum state size for which encoded events are shared between watches. Encoding takes longer than
+sending.
+"""
 _HEADERS = [
     (b"content-type", b"text/event-stream; charset=utf-8"),
     (b"cache-control", b"no-store"),
@@ -55,18 +56,18 @@ _HEADERS = [
 
 _MOST_DIGITS = 19
 _MARK = "0"
-"""In front of a history; an index never begins with it, but for 0 itself."""
+"""The prefix of an id that includes a history. No plain index other than 0 starts with it."""
 _INDEX_DIGITS = 12
 _HISTORY_DIGITS = _MOST_DIGITS - _INDEX_DIGITS - len(_MARK)
 _HISTORIES = 10**_HISTORY_DIGITS - 1
 
 _SECONDS = 5.0
 _COUNTS_SECONDS = 15.0
-"""So long an answer says something of the present."""
+"""Seconds for which a failed contact check remains valid."""
 
 
 def as_json(entry: Entry) -> dict[str, Any]:
-    """A key for people and browsers: its value as text, or in base64 where it is none."""
+    """Return an entry as a JSON object, with its value as text, or as base64 if it is not valid UTF-8."""
     found: dict[str, Any] = {"key": entry.key, "revision": entry.revision}
     try:
         found["value"] = entry.value.decode()
@@ -78,19 +79,22 @@ def as_json(entry: Entry) -> dict[str, Any]:
 
 
 class _Whole:
-    """The whole state under a prefix, for as long as it is being told to somebody."""
+    """A copy of all keys under a prefix, which lives as long as any watch is sending it."""
 
     def __init__(self, store: Store, prefix: str, now: float) -> None:
         self._is_small = store.sizes().bytes <= _MOST_SHARED_BYTES
         self._made: dict[tuple[str, bool], tuple[list[bytes], Iterator[bytes]]] = {}
-        self.epoch = store.epoch  # first: a state that is restored meanwhile makes this one an old one
+        # Read the epoch first, so that a concurrent restore makes this copy outdated.
+        self.epoch = store.epoch
         changes = store.changes(None, prefix)
-        assert changes is not None  # as it is for those who know of no index
+        assert changes is not None  # Without a cursor, the store always returns the full state.
         self.changes = changes
         self.next_at = now + min(len(changes.puts) * _PAUSE_EACH_KEY, _LONGEST_PAUSE)
 
     def events(self, head: str, is_anew: bool) -> Iterator[bytes]:
-        """As ``_events``; whoever comes first to one of them makes it for all, unless they are too large to keep."""
+        """Yield the snapshot's events. Each is encoded once for all watches, unless the state is too large to
+        cache.
+        """
         if not self._is_small:
             yield from _events(self.changes, head, is_anew)
             return
@@ -105,15 +109,16 @@ class _Whole:
 
 
 class Watches:
-    """All watches of one event loop.
+    """All watches on one event loop.
 
     Attributes:
-        news: happens with the next change; another one from then on.  Take it before you look at the store.
-        is_over: the server ends, and so do they.
+        news: An event that is set, and then replaced, at the next change. Read this attribute before reading
+            the store, or a change may be missed.
+        is_over: Whether the server is shutting down, which ends all streams.
     """
 
     def __init__(self, gateway: Gateway, store: Store) -> None:
-        """Subscribe.  In a running loop."""
+        """Subscribe to the store. The event loop must be running."""
         self._gateway = gateway
         self._store = store
         self._loop = asyncio.get_running_loop()
@@ -129,19 +134,19 @@ class Watches:
         self._cancel = store.subscribe(self._ring)
 
     def close(self) -> None:
-        """End them all.  In the loop."""
+        """End all streams. Call this method on the event loop."""
         self.is_over = True
         self._cancel()
         self.news.set()
 
     def _ring(self) -> None:
-        """There may be news; on the thread that applies commands."""
+        """Schedule a wake-up of the watches. The store calls this method on the thread that applies commands."""
         if self._is_coming:
             return
         self._is_coming = True
         try:
             self._loop.call_soon_threadsafe(self._wake_soon)
-        except RuntimeError:  # the loop is closed
+        except RuntimeError:  # The event loop is closed.
             self._cancel()
 
     def _wake_soon(self) -> None:
@@ -152,26 +157,28 @@ class Watches:
             self._wake()
 
     def _wake(self) -> None:
-        self._is_coming = False  # first: what changes from here on rings again
+        self._is_coming = False  # Clear the flag first, so that any later change schedules another wake-up.
         self._kept.clear()
         self._not_before = self._loop.time() + self._count * _PAUSE_EACH
         news, self.news = self.news, asyncio.Event()
         news.set()
 
     async def serve(self, request: Request, receive: Receive, send: Send) -> None:
-        """Tell a client of changes until it goes."""
+        """Stream key changes to a client until it disconnects."""
         follow = partial(self._follow, request.query.get("prefix", ""), _cursor_of(request))
         await self.stream(receive, send, follow)
 
     async def stream(self, receive: Receive, send: Send, follow: Callable[[Send], Awaitable[None]]) -> None:
-        """Let ``follow`` send events until it ends, or the client goes.
+        """Run ``follow`` to send events until it returns or the client disconnects.
 
         Raises:
-            Refusal: there are too many.
+            Refusal: If too many streams are open or the server is shutting down.
         """
         if self._count >= MOST_WATCHES or self.is_over:
             raise Refusal(
-                503, f"{MOST_WATCHES} watches are open here: ask another member", {"retry-after": "5"}
+                503,
+                f"this member already has {MOST_WATCHES} open watches; use another member",
+                {"retry-after": "5"},
             )
         self._count += 1
         self._gateway.requests.watchers += 1
@@ -181,7 +188,7 @@ class Watches:
         is_following, cancelling = True, me.cancelling()
 
         def hang_up(_: object) -> None:
-            if is_following:  # else it would hit whatever this task does next
+            if is_following:  # A late cancellation would interrupt whatever this task does next.
                 me.cancel()
 
         gone.add_done_callback(hang_up)
@@ -190,7 +197,8 @@ class Watches:
             await follow(send)
             await send({"type": "http.response.body", "body": b"", "more_body": False})
         except asyncio.CancelledError:
-            if not gone.done() or me.uncancel() > cancelling:  # not by us, or not by us alone
+            # Propagate a cancellation that did not come from the disconnect alone.
+            if not gone.done() or me.uncancel() > cancelling:
                 raise
         finally:
             is_following = False
@@ -200,12 +208,13 @@ class Watches:
 
     async def _follow(self, prefix: str, after: Cursor | None, send: Send) -> None:
         cursor, history = (None, 0) if after is None else after
-        epoch = self._store.epoch  # a state that is restored may have the index of the one before it
+        epoch = self._store.epoch  # A restored state may have the same index as the state that it replaces.
         is_anew = False
         while not self.is_over:
-            news = self.news  # first: what happens after the look sets it
-            # Nobody may take a state of the past for the present one.  And if we lack what the client knows, we are
-            # behind; or the cluster was restored, and the cursor is of a time that never was.
+            news = self.news  # Read this first, so that any change after the store is read sets the event.
+            # Catch up before sending the initial state, which the client takes to be current. Also catch up
+            # if the cursor is ahead of the store: either this member lags, or the cluster was restored and
+            # the cursor belongs to a discarded history.
             is_behind = cursor is None or cursor > self._store.index
             if is_behind and not await self._contact.has_all():
                 await self._send_away(send)
@@ -213,7 +222,7 @@ class Watches:
             if cursor is not None and self._never_was(cursor, history):
                 cursor, is_anew = None, True
                 continue
-            history = 0  # from here on we see ourselves when a state is restored
+            history = 0  # From here on, the epoch reveals any restore.
             kept = self._kept.get((prefix, cursor, epoch)) if cursor is not None else None
             if kept is not None:
                 event, cursor = kept
@@ -226,7 +235,9 @@ class Watches:
                 return
             changes = self._store.changes(cursor, prefix) if whole is None else whole.changes
             if self._store.epoch != (epoch if whole is None else whole.epoch):
-                continue  # replaced meanwhile: one of the two states may be a backup that is refused
+                # The state was replaced during the read, and either version may be a backup that is rolled
+                # back.
+                continue
             epoch = epoch if whole is None else whole.epoch
             if changes is None:
                 if not await self.rest(news, send):
@@ -234,7 +245,7 @@ class Watches:
                 continue
             before, cursor = cursor, changes.index
             self._gateway.requests.watches_restarted += changes.is_whole and (before is not None or is_anew)
-            # An empty whole state is news: the client has to forget what it knows.
+            # An empty full snapshot must still be sent, because the client has to discard its keys.
             if before is not None and not (changes.is_whole or changes.puts or changes.deletes):
                 continue
             pieces = 0
@@ -244,17 +255,20 @@ class Watches:
                 pieces += 1
                 await send({"type": "http.response.body", "body": event, "more_body": True})
             is_anew = False
-            # Only a whole one: who got the last piece alone would miss the others for good.
+            # Cache only single-event updates. A watch that received just the last event would permanently
+            # miss the others.
             is_small = pieces == 1 and len(event) <= _PIECE_BYTES
-            # And none that leads to where it begins, as the state of a backup may.
+            # Do not cache an update that leaves the cursor unchanged, as a restored backup can: watches would
+            # replay it forever.
             if before not in (None, cursor) and is_small and len(self._kept) < _MOST_KEPT:
                 self._kept[prefix, before, epoch] = event, cursor
 
     async def _whole(self, prefix: str) -> _Whole:
-        """The state under ``prefix``, no older than this call.
+        """Return a copy of the keys under ``prefix`` that is at least as recent as this call.
 
-        All who watch need it at once after a restart, and every copy has an entry for each key.  So there is one for
-        as many as possible: who comes while an older one is being told waits a moment for the next.
+        After a restart, all watches need a copy at the same time, and each copy has an entry per key. To
+        share copies, a watch that arrives while an outdated copy is being sent waits briefly for the next
+        one.
         """
         epoch, index = self._store.epoch, self._store.index
         while True:
@@ -269,9 +283,11 @@ class Watches:
             return latest
 
     async def _confirm(self, epoch: int) -> bool:
-        """Wait until the state of ``epoch`` is committed or gone; False = nobody says which.
+        """Wait until the state of ``epoch`` is committed or replaced. Return False if no leader confirms
+        either.
 
-        Who was told of a backup that is then refused would resume from its index, and keep its keys.
+        A client that received a backup that is later rolled back would keep its keys and resume from its
+        index.
         """
         if epoch != self._confirmed_epoch:
             if not await self._contact.has_all():
@@ -280,14 +296,16 @@ class Watches:
         return True
 
     def _never_was(self, index: int, history: int) -> bool:
-        """Whether a cursor is of another cluster, or of what this one lost; once we hold all that was acknowledged."""
+        """Return whether a cursor belongs to another cluster or to lost entries. This member must have caught
+        up.
+        """
         return index > self._store.index or (history != 0 and history != self._history_at(index))
 
     def _history_at(self, index: int) -> int:
         return short_history(self._gateway.raft.history_at(index))
 
     async def rest(self, news: asyncio.Event, send: Send) -> bool:
-        """Wait for ``news``, or give a sign of life after a while; False = none will come here, so end the stream."""
+        """Wait for a change, or send a keepalive after a timeout. Return False if the stream must end."""
         try:
             async with asyncio.timeout(_SIGN_SECONDS):
                 await news.wait()
@@ -295,7 +313,7 @@ class Watches:
             if self._contact.is_lost:
                 await self._send_away(send)
                 return False
-            self._contact.look()  # for the next time: the news must not wait for it
+            self._contact.look()  # The result is used at the next timeout, so that changes are not delayed.
             await send({"type": "http.response.body", "body": self._sign(), "more_body": True})
         return True
 
@@ -303,7 +321,9 @@ class Watches:
         return b": still here\nmembers: %d\n\n" % self._gateway.members_index()
 
     async def _send_away(self, send: Send) -> None:
-        """Before the stream ends: if no member hears of the others, clients must not run in circles."""
+        """Delay the end of a stream, so that clients do not reconnect in a tight loop when no member has a
+        leader.
+        """
         self._contact.look()
         await send({"type": "http.response.body", "body": self._sign(), "more_body": True})
         await asyncio.sleep(_AGAIN_SECONDS)
@@ -320,22 +340,25 @@ def _cursor_of(request: Request) -> Cursor | None:
         return None
     cursor = decode_cursor(text)
     if cursor is None:
-        raise Refusal(400, f"{text!r:.80} is no id of an event")
+        raise Refusal(400, f"invalid event id {text!r:.80}")
     return cursor
 
 
 def _to_its_end(events: Iterator[bytes]) -> Iterator[bytes]:
-    """``events``, and an empty one: without it they broke off, and nobody may take them for all."""
+    """Yield ``events`` and then an empty terminator, so that an interrupted sequence is not mistaken for a
+    complete one.
+    """
     yield from events
     yield b""
 
 
 def _events(changes: Changes, head: str, is_anew: bool) -> Iterator[bytes]:
-    """``changes`` in pieces; only the last one has the ``head``, so that nobody resumes from half of it.
+    """Encode ``changes`` as one or more events.
 
     Args:
-        head: lines with the id, and what else is to be said.
-        is_anew: what the client had heard is of a time that never was, as far as this cluster knows.
+        head: The lines with the event id and other fields. Only the last event has them, so that a client
+            cannot resume from a partial update.
+        is_anew: Whether the client's cursor belongs to a history that this cluster does not have.
     """
     entries = iter(changes.puts.values())
     is_first = True
@@ -364,11 +387,11 @@ def _events(changes: Changes, head: str, is_anew: bool) -> Iterator[bytes]:
 
 
 class Cursor(NamedTuple):
-    """Where to go on.
+    """The position from which a watch resumes.
 
     Attributes:
-        after: the index of the store that a watch knows.
-        history: a short number for what the log had been up to there; 0 = unknown.
+        after: The index up to which the watch has received changes.
+        history: A short checksum of the log's history up to that index, or 0 if it is unknown.
     """
 
     after: int
@@ -376,12 +399,12 @@ class Cursor(NamedTuple):
 
 
 def short_history(history: int) -> int:
-    """What a cursor has of ``Raft.history_at``."""
+    """Reduce a value of ``Raft.history_at`` to the size that fits in a cursor."""
     return history % _HISTORIES + 1 if history else 0
 
 
 def encode_cursor(cursor: Cursor) -> str:
-    """As it is sent."""
+    """Encode a cursor as an event id."""
     index, history = cursor
     if not history or index >= 10**_INDEX_DIGITS:
         return str(index)
@@ -389,7 +412,7 @@ def encode_cursor(cursor: Cursor) -> str:
 
 
 def decode_cursor(text: str) -> Cursor | None:
-    """What ``text`` says, also a mere index; None if it is no cursor."""
+    """Decode an event id or a plain index. Return None if ``text`` is neither."""
     if not (text.isascii() and text.isdecimal()) or len(text) > _MOST_DIGITS:
         return None
     if len(text) == _MOST_DIGITS and text.startswith(_MARK):
@@ -398,7 +421,7 @@ def decode_cursor(text: str) -> Cursor | None:
 
 
 class Contact:
-    """Asks the leader now and then."""
+    """A check of whether this member is in contact with a leader, shared by all watches."""
 
     def __init__(self, gateway: Gateway, now: Callable[[], float]) -> None:
         self._gateway = gateway
@@ -408,16 +431,16 @@ class Contact:
 
     @property
     def is_lost(self) -> bool:
-        """Whether nobody has answered the latest question."""
+        """Whether the latest check failed, and did so recently."""
         return self._now() - self._lost_at < _COUNTS_SECONDS
 
     def look(self) -> None:
-        """Ask, unless a question is under way.  Returns at once."""
+        """Start a check in the background, unless one is in flight."""
         if self._question is not None and not self._question.done():
             return
         try:
             self._question = self._gateway.refresh(0.0, _SECONDS)
-        except RaftError as error:  # our server has stopped
+        except RaftError as error:  # The server is shut down.
             self._note(error)
         else:
             self._question.add_done_callback(partial(self._take, self._question))
@@ -426,7 +449,7 @@ class Contact:
         self._note(question.exception())
 
     async def has_all(self) -> bool:
-        """Whether our state machine holds all that was acknowledged before this call."""
+        """Wait until all writes acknowledged before this call are applied locally. Return False on failure."""
         try:
             await self._gateway.refresh(0.0, _SECONDS)
         except RaftError as error:
@@ -434,7 +457,10 @@ class Contact:
         return self._note(None)
 
     def _note(self, error: BaseException | None) -> bool:
-        """What came of a question.  A Go server that leads confirms nothing, and feeds us all the same."""
+        """Record the result of a check, and return whether it succeeded.
+
+        A hashicorp/raft leader does not serve read indexes but still replicates, so it counts as contact.
+        """
         is_heard = error is None or isinstance(error, UnsupportedProtocolError)
         self._lost_at = -inf if is_heard else self._now()
         return is_heard
