@@ -1,4 +1,8 @@
-"""The library's texts, for people who have the command ``pyraft`` and no program of their own."""
+"""Translate the Python calls in the library's messages into ``pyraft`` command lines.
+
+Messages suggest calls such as ``remove_server('n3')``, which an operator who only has the CLI cannot make.
+The patterns match the call and not the sentence around it, so messages can be reworded freely.
+"""
 
 from __future__ import annotations
 
@@ -7,50 +11,60 @@ from ast import literal_eval
 from collections.abc import Callable
 from shlex import quote
 
-_OTHER_LANGUAGE = "perhaps it uses another transport"
-"""All servers for clients use the same."""
-_TEXT = r"""('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
-"""As ``repr`` writes it."""
-_MEMBER = rf"{_TEXT}: '[^']*:[0-9]+'"
-_ON_LEADER = r"(?: on (?:its|the) leader)?"
-_WORDS = (
-    (
-        "pass bootstrap= to open(), call bootstrap_cluster(), or add it to a cluster",
-        "--members begins one, and --join enters one that runs",
-    ),
-    ("call remove_server", "use `pyraft members remove`"),
-    ("add_voter() first", "`pyraft members promote` lets it vote"),
-    ("recover_cluster gives", "`pyraft recover` gives"),
-    ("use tls, or rights for tokens, or", "use --ca, --certificate and --key, or --tokens, or"),
-    ("say insecure=True", "say --insecure"),
-    ("bootstrap=", "--members"),
+OTHER_TRANSPORT_HINT = "perhaps it uses another transport"
+"""The hint for a peer that speaks another protocol. Messages must use this constant to be translated."""
+
+_STRING = r"""('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
+"""A string as ``repr`` formats it."""
+_MEMBER = rf"{_STRING}: '[^']*:[0-9]+'"
+_NO_VALUE = r"(?![\w'\"{])"
+
+
+def _member_list(*strings: str) -> str:
+    """Format alternating ids and addresses as the value of ``--members``."""
+    return shell_word(
+        ",".join(f"{id}={address}" for id, address in zip(strings[::2], strings[1::2], strict=True))
+    )
+
+
+ADVICE: tuple[tuple[str, str | Callable[..., str]], ...] = (
+    (rf"remove_server\({_STRING}\)", "`pyraft members remove {}`"),
+    (r"remove_server\b(?:\(\))?", "`pyraft members remove`"),
+    (rf"demote_voter\({_STRING}\)", "`pyraft members demote {}`"),
+    (rf"add_voter\({_STRING}, {_STRING}\)", "`pyraft members add {} {}`"),
+    (r"add_voter\(\)", "`pyraft members promote`"),
+    # A suggested add_nonvoter() changes the address of a member. `add --no-vote` would also demote the member
+    # if it has been promoted in the meantime. Only the verb distinguishes a suggestion from a rejected request.
+    (rf"(?<=[Cc]all )add_nonvoter\({_STRING}, {_STRING}\)", "`pyraft members move {} {}`"),
+    (rf"add_nonvoter\({_STRING}, {_STRING}\)", "`pyraft members add {} {} --no-vote`"),
+    (r"recover_cluster\b(?:\(\))?", "`pyraft recover`"),
+    (r"bootstrap_cluster\(\)", "`pyraft serve --members` (or --join for an existing cluster)"),
+    (r"(?:Raft\.|(?<![\w.]))open\(\)", "`pyraft serve`"),
+    (r"bootstrap=", "--members"),
+    (rf"advertise={_STRING}", "--advertise {}"),
+    (rf"tls={_NO_VALUE}", "--ca, --certificate and --key"),
+    (rf"rights={_NO_VALUE}", "--tokens"),
+    (r"insecure=True", "--insecure"),
+    (rf"\{{{_MEMBER}(?:, {_MEMBER})*\}}", _member_list),
+    # Every `pyraft serve` uses the same transport, so the likely cause is a different one.
+    (re.escape(OTHER_TRANSPORT_HINT), "perhaps that is its client port"),
 )
-"""Those without values."""
+"""Pairs of a pattern and its CLI form, in order of precedence.
+
+The CLI form is a template or a function. Either receives the string literals in the matched text.
+"""
+
+# One pass over the text, so that an id that looks like a call is not translated a second time.
+_ANY_ADVICE = re.compile("|".join(f"(?P<_{index}>{pattern})" for index, (pattern, _) in enumerate(ADVICE)))
 
 
 def in_commands(text: str) -> str:
-    """``text`` with the command to type in the place of each call of the library."""
-    text = text.replace(_OTHER_LANGUAGE, "perhaps that is its port for clients")
-    if "_" not in text and "=" not in text and "{" not in text:
-        return text
-    text = re.sub(rf"(?:[Cc]all )?remove_server\({_TEXT}\){_ON_LEADER}", _command("remove"), text)
-    text = re.sub(rf"(?:[Cc]all )?demote_voter\({_TEXT}\){_ON_LEADER}", _command("demote"), text)
-    text = re.sub(rf"(?:[Cc]all )?add_voter\({_TEXT}, {_TEXT}\){_ON_LEADER}", _command("add"), text)
-    text = re.sub(
-        rf"[Cc]all add_nonvoter\({_TEXT}, {_TEXT}\){_ON_LEADER}", _command("move"), text
-    )  # a member
-    text = re.sub(
-        rf"(?:[Cc]all )?add_nonvoter\({_TEXT}, {_TEXT}\){_ON_LEADER}", _command("add", " --no-vote"), text
-    )
-    text = re.sub(rf"advertise={_TEXT}", lambda found: f"--advertise {_word(found[1])}", text)
-    text = re.sub(rf"\{{{_MEMBER}(?:, {_MEMBER})*\}}", _members, text)
-    for call, command in _WORDS:
-        text = text.replace(call, command)
-    return text
+    """Return ``text`` with each Python call or argument replaced by its CLI form."""
+    return _ANY_ADVICE.sub(_cli_form, text)
 
 
 def shell_word(text: str) -> str:
-    """``text`` as one word for bash and zsh, on one line, without anything that a terminal would obey."""
+    """Quote ``text`` as one word for bash and zsh, on one line and without terminal control characters."""
     if text.isprintable():
         return quote(text)
     escaped = (
@@ -60,25 +74,15 @@ def shell_word(text: str) -> str:
     return f"$'{''.join(escaped)}'"
 
 
-def _command(verb: str, rest: str = "") -> Callable[[re.Match[str]], str]:
-    return lambda found: f"`pyraft members {verb} {' '.join(map(_word, found.groups()))}{rest}`"
+def _cli_form(match: re.Match[str]) -> str:
+    assert match.lastgroup is not None
+    _, form = ADVICE[int(match.lastgroup.removeprefix("_"))]
+    strings = [_unquote(literal) for literal in re.findall(_STRING, match[0])]
+    return form.format(*map(shell_word, strings)) if isinstance(form, str) else form(*strings)
 
 
-def _members(found: re.Match[str]) -> str:
-    """The list as --members takes it."""
-    words = list(map(_meant, re.findall(_TEXT, found[0])))
-    return shell_word(
-        ",".join(f"{id}={address}" for id, address in zip(words[::2], words[1::2], strict=True))
-    )
-
-
-def _word(text: str) -> str:
-    return shell_word(_meant(text))
-
-
-def _meant(text: str) -> str:
-    """What stands between quotes."""
+def _unquote(literal: str) -> str:
     try:
-        return str(literal_eval(text))
-    except (SyntaxError, ValueError):  # somebody else's words
-        return text[1:-1]
+        return str(literal_eval(literal))
+    except (SyntaxError, ValueError):  # Text from another source may not be a valid Python literal.
+        return literal[1:-1]

@@ -12,7 +12,7 @@ from ..errors import ConfigError
 if TYPE_CHECKING:
     from ..runtime import Runtime, Signal, Task
     from ..transport.tls import Tls
-    from .http.auth import Rights
+    from .http.auth import AccessList
 
 _log = logging.getLogger(__name__)
 _LOOK_SECONDS = 1.0
@@ -29,7 +29,7 @@ class Renewal:
     def __init__(
         self,
         runtime: Runtime,
-        rights: Rights | None,
+        rights: AccessList | None,
         tls: Tls | None,
         on_change: Callable[[Tls | None], None] = lambda tls: None,
     ) -> None:

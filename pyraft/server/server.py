@@ -23,10 +23,10 @@ from ..raft import Raft
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
 from ..store import Sessions, Store
 from .gateway.gateway import Gateway
+from .gateway.health import is_of_this_machine
 from .http.app import App
-from .http.auth import Guard, Rights, checked_hosts
+from .http.auth import AccessList, Authorizer, checked_hosts
 from .http.fork_safety import note_listening
-from .http.health import is_of_this_machine
 from .join import join_cluster
 from .reload import Renewal
 from .trust import MemberPortFilter, exposure, shares_ca
@@ -68,7 +68,7 @@ class Server:
         join: str | None = None,
         fsm: FSM | None = None,
         tls: Tls | None = None,
-        rights: Rights | None = None,
+        rights: AccessList | None = None,
         config: Config | None = None,
         insecure: bool = False,
         hosts: Iterable[str] = (),
@@ -134,7 +134,7 @@ class Server:
             raise
         # With TLS, the certificate determines the host names that clients can use.
         names = [host, self._told_host(), socket.gethostname(), *own_names] if tls is None else None
-        self._guard = Guard(names, rights)
+        self._guard = Authorizer(names, rights)
         self._app: App | None = None
         self._lock = self._runtime.lock()  # Guards _clients.
         self._clients: WeakSet[Client] = WeakSet()
@@ -355,7 +355,7 @@ def _check_kinds(tls: object, rights: object, insecure: object) -> None:
 
     if tls is not None and not isinstance(tls, Tls):
         raise ConfigError(f"tls must be a pyraft.transport.Tls, got {type(tls).__name__}: use Tls.from_files")
-    if rights is not None and not isinstance(rights, Rights):
+    if rights is not None and not isinstance(rights, AccessList):
         raise ConfigError(
             f"rights must be a pyraft.server.AccessList, got {type(rights).__name__}: use AccessList.load"
         )
@@ -366,7 +366,9 @@ def _check_kinds(tls: object, rights: object, insecure: object) -> None:
         )
 
 
-def _check_closed(host: str, clients: str, tls: Tls | None, rights: Rights | None, insecure: bool) -> None:
+def _check_closed(
+    host: str, clients: str, tls: Tls | None, rights: AccessList | None, insecure: bool
+) -> None:
     if rights is not None and tls is None and rights.needs_certificates:
         raise ConfigError(
             "the access list contains only certificates, which clients cannot present without TLS: pass "

@@ -10,8 +10,8 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 
 from ..transport.tls import Tls, identities
-from .http.auth import ADMIN, LEVELS, Rights
-from .http.health import is_of_this_machine
+from .gateway.health import is_of_this_machine
+from .http.auth import ADMIN, LEVELS, AccessList
 
 _log = logging.getLogger(__name__)
 _EMPTY_SUBJECT = b"\x30\x00"
@@ -31,7 +31,7 @@ def shares_ca(tls: Tls) -> bool:
     )
 
 
-def exposure(tls: Tls | None, rights: Rights | None, address: str) -> str | None:
+def exposure(tls: Tls | None, rights: AccessList | None, address: str) -> str | None:
     """Return a warning if clients can bypass their rights through the member port at ``address``."""
     if tls is None:
         if rights is None or is_of_this_machine(address.rpartition(":")[0]):
@@ -65,7 +65,9 @@ class MemberPortFilter:
     Rejecting it could cost the cluster its quorum, so a certificate that is recognizably a member's passes.
     """
 
-    def __init__(self, rights: Rights, tls: Tls, members: Callable[[], Iterable[tuple[str, str]]]) -> None:
+    def __init__(
+        self, rights: AccessList, tls: Tls, members: Callable[[], Iterable[tuple[str, str]]]
+    ) -> None:
         """Create a filter. ``members`` returns the id and address of each member."""
         self._rights = rights
         self._members = members

@@ -21,7 +21,7 @@ from ...futures import RaftFuture
 from ...raft import Raft
 from ...runtime import Inbox, Runtime, Task
 from ...store.codec import pack, unpack
-from .proposals import MOVED, UNKNOWN, VERSION, Order, Outcome, kind_of
+from .proposals import MOVED, UNKNOWN, VERSION, ChangeMembers, Job, Outcome, kind_of
 
 _PAUSE_SECONDS = 0.02
 """Seconds between attempts to find a leader."""
@@ -32,29 +32,6 @@ _MOST_ORDERS = 512
 _MOST_BYTES = 2 * 1024 * 1024
 """Limit on the total size of the proposals in one RPC. A single proposal may be larger."""
 _MOST_WAITING_BYTES = 64 * 1024 * 1024
-
-
-class Job:
-    """A proposal with its deadline and the future that receives its outcome."""
-
-    __slots__ = ("deadline", "future", "order")
-
-    def __init__(self, order: Order, deadline: float, future: RaftFuture[Any]) -> None:
-        self.order = order
-        self.deadline = deadline
-        self.future = future
-
-    @property
-    def size(self) -> int:
-        """The approximate size in bytes."""
-        return 64 + sum(len(field) for field in self.order if isinstance(field, bytes | str))
-
-    def finish(self, outcome: Outcome) -> None:
-        """Complete the future with the outcome's result or error."""
-        try:
-            self.future.try_set_result(outcome.result())
-        except Exception as error:
-            self.future.try_set_exception(error)
 
 
 class _Lane:
@@ -179,7 +156,7 @@ class Forwarder:
         now = self._runtime.now()
         while event is not None:
             if isinstance(event, Job):
-                lane = self._changes if event.order[0] == "members" else self._commands
+                lane = self._changes if isinstance(event.proposal, ChangeMembers) else self._commands
                 lane.waiting.append(event)
             elif isinstance(event, _Answered):
                 self._take_answer(event)
@@ -250,7 +227,7 @@ class Forwarder:
         jobs = lane.next_batch()
         patience = max(job.deadline for job in jobs) - self._runtime.now()
         try:
-            question = pack([VERSION, "do", [job.order for job in jobs]])
+            question = pack([VERSION, "do", [job.fields for job in jobs]])
             answer = self._raft.ask(leader, question, max(patience, 0.001))
         except RaftError as error:  # The server is shut down, or a proposal cannot be encoded or sent.
             answer = RaftFuture(self._runtime)

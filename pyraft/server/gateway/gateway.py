@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 
 from ..._advice import in_commands
 from ...client.tracing import find_tracer
-from ...configuration import Suffrage
 from ...errors import ConfigError, OutcomeUnknownError, RaftError, ReadTimeoutError, UnsupportedProtocolError
 from ...fsm import FSM
 from ...futures import RaftFuture
@@ -23,12 +22,29 @@ from ...runtime import Runtime, ThreadRuntime
 from ...store import Sessions, Store, extensions
 from ...store.codec import pack, unpack
 from ...store.dispatch import check_command_limits
-from ..http.backup import Transfers
-from ..http.dashboard import Overview
-from ..http.metrics import Requests
-from .forwarder import Forwarder, Job
-from .membership import TakingIn, demote, remove
-from .proposals import MOVED, VERSION, WRONG, Order, Outcome, kind_of, no_member, outcome_of, pack_outcomes
+from .counters import Requests
+from .forwarder import Forwarder
+from .membership import TakingIn, change_members
+from .overview import Overview
+from .proposals import (
+    MOVED,
+    UNKNOWN_PROPOSAL,
+    VERSION,
+    ApplyCommand,
+    ChangeMembers,
+    EndSession,
+    Job,
+    OpenSession,
+    Outcome,
+    Proposal,
+    SessionBatch,
+    WireProposal,
+    decode_proposal,
+    encode_proposal,
+    kind_of,
+    outcome_of,
+    pack_outcomes,
+)
 from .reads import answer_reads
 from .sessions import EXTENSION_BYTES, Answers, Opened, SessionOrders, pack_request
 from .tracing import Tracing
@@ -53,6 +69,7 @@ class Gateway:
             otherwise None.
         transfers: The backup uploads and downloads over HTTP. Set by the first ``App`` that serves this
             gateway, and None until then.
+        upload_directory: The ``directory`` argument.
         overview: The cluster overview that the dashboard displays.
         requests: The request counters that ``/metrics`` exports.
         tracing: The command tracer, or None unless the application set up OpenTelemetry before creating the
@@ -84,7 +101,8 @@ class Gateway:
         self.fsm = fsm
         inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
         self.store: Store | None = inner if isinstance(inner, Store) else None
-        self.transfers = Transfers(directory)
+        self.transfers: Any = None
+        self.upload_directory = directory
         self._about = about
         self._runtime = ThreadRuntime() if runtime is None else runtime
         self.requests = Requests(self._runtime.lock())
@@ -135,8 +153,8 @@ class Gateway:
         """
         if ttl:
             self._check_sessions()
-            return self._order(["keep", command, ttl], timeout)
-        return self._order(["apply", command], timeout)
+            return self._order(ApplyCommand(command, float(ttl)), timeout)
+        return self._order(ApplyCommand(command), timeout)
 
     def open_session(self, ttl: float, timeout: float = 10.0) -> RaftFuture[Opened]:
         """Open a session that expires when its client has sent nothing for ``ttl`` seconds.
@@ -147,7 +165,7 @@ class Gateway:
         """
         self._check_sessions()
         most = self.raft.config.max_command_bytes - EXTENSION_BYTES
-        return self._then(self._order(["open", float(ttl)], timeout), lambda id: Opened(id, most))
+        return self._then(self._order(OpenSession(float(ttl)), timeout), lambda id: Opened(id, most))
 
     def do(
         self,
@@ -176,7 +194,7 @@ class Gateway:
     def do_packed(self, session: int, request: bytes, timeout: float = 10.0) -> RaftFuture[Answers]:
         """Like ``do``, but take the request as the client encoded it. An empty request is a keepalive."""
         self._check_sessions()
-        return self._then(self._order(["do", session, request], timeout), lambda found: Answers(*found))
+        return self._then(self._order(SessionBatch(session, request), timeout), lambda found: Answers(*found))
 
     def end_session(self, session: int, timeout: float = 10.0, ttl: float = 0.0) -> RaftFuture[None]:
         """Close a session on behalf of its client.
@@ -191,7 +209,7 @@ class Gateway:
             SessionEndedError: Through the future, if the session has already ended.
         """
         self._check_sessions()
-        return self._then(self._order(["end", session, float(ttl)], timeout), lambda _: None)
+        return self._then(self._order(EndSession(session, float(ttl)), timeout), lambda _: None)
 
     def _check_sessions(self) -> None:
         if self._sessions is None:
@@ -224,7 +242,7 @@ class Gateway:
         """
         if verb not in CHANGES:
             raise ConfigError(f"unknown membership change {verb!r}: use one of {', '.join(CHANGES)}")
-        future = self._order(["members", verb, id, address], timeout)
+        future = self._order(ChangeMembers(verb, id, address), timeout)
         return self._unless_gone(future, id, self._runtime.now() + timeout) if verb == "remove" else future
 
     def _unless_gone(self, removed: RaftFuture[Any], id: str, deadline: float) -> RaftFuture[Any]:
@@ -401,6 +419,7 @@ class Gateway:
     def describe(self) -> dict[str, Any]:
         """Return this member's current role, term, log indexes and problems as a JSON-compatible dictionary."""
         status, numbers = self.raft.status(), self.raft.metrics()
+        unreachable = self.raft._node.context.problems.unreachable()
         about = self._about()
         for name in ("tokens", "joins"):
             about.pop(name, None)
@@ -419,14 +438,16 @@ class Gateway:
             "late": round(numbers["main_lateness_seconds"], 6),
             "clock_ahead": 0.0,
             "problems": [in_commands(text) for text in (*status.problems, *about.get("problems", ()))],
+            "unreachable": {id: in_commands(text) for id, text in unreachable.items()},
         }
 
     # -- proposals ---------------------------------------------------------------------------------
 
-    def _order(self, order: Order, timeout: float) -> RaftFuture[Any]:
+    def _order(self, proposal: Proposal, timeout: float) -> RaftFuture[Any]:
+        fields = encode_proposal(proposal)
         if self.tracing is not None:
-            order = self.tracing.mark(order)
-        job = Job(order, self._runtime.now() + timeout, RaftFuture(self._runtime))
+            fields = self.tracing.mark(fields)
+        job = Job(proposal, fields, self._runtime.now() + timeout, RaftFuture(self._runtime))
         if self._leads():
             self._begin(job)
         else:
@@ -445,64 +466,41 @@ class Gateway:
             else:
                 job.finish(outcome)
 
-        self._do(job.order, done)
+        self._do(job.fields, done)
 
-    def _do(self, order: Order, done: Callable[[Outcome], None]) -> None:
-        """Execute a proposal as the leader, and call ``done`` exactly once with its outcome."""
+    def _do(self, fields: WireProposal, done: Callable[[Outcome], None]) -> None:
+        """Validate and execute a proposal as the leader, and call ``done`` exactly once with its outcome."""
         try:
-            match order:
-                case ["apply" | "keep", bytes(command), *_]:
-                    check_command_limits(self.fsm, command)  # An older follower forwards it unchecked.
-            match order:
-                case ["apply", bytes(command), *_] if self._sessions is not None:
-                    # The command has no session, but the extension makes the state machine return an encoded
-                    # result, as it does for session commands.
-                    log = Log(data=command, extensions=extensions.do())
-                    future: RaftFuture[Any] = self.raft.apply_log(log, 0)
-                case ["apply", bytes(command), *_]:
-                    future = self.raft.apply(command, 0)
-                case ["keep", bytes(command), float(ttl), *_] if self._sessions is not None:
-                    future = self.raft.apply_log(Log(data=command, extensions=extensions.do(ttl=ttl)), 0)
-                case ["open" | "do" | "end", *_] if self._sessions is not None:
-                    futures = self._sessions.begin(order, done)
-                    if self.tracing is not None:
-                        self.tracing.follow(order, futures)
-                    return
-                case ["members", str(verb), str(id), str(address), *_]:
-                    future = self._change(verb, id, address)
-                case _:
-                    done(Outcome(WRONG, "this member does not know that order: is it of an older version?"))
-                    return
+            proposal = decode_proposal(fields)
+            if isinstance(proposal, ApplyCommand):
+                future = self._apply_command(proposal)
+            elif isinstance(proposal, ChangeMembers):
+                future = change_members(self.raft, self._taking_in, proposal)
+            elif self._sessions is None:
+                raise ConfigError(UNKNOWN_PROPOSAL)
+            else:
+                futures = self._sessions.begin(proposal, done)
+                if self.tracing is not None:
+                    self.tracing.follow(fields, futures)
+                return
         except (RaftError, TypeError) as error:
             done(Outcome(kind_of(error), str(error)))
             return
         if self.tracing is not None:
-            self.tracing.follow(order, [future])
-        is_stored_answer = self._sessions is not None and order[0] != "members"
+            self.tracing.follow(fields, [future])
+        is_stored_answer = self._sessions is not None and isinstance(proposal, ApplyCommand)
         future.add_done_callback(lambda _: done(outcome_of(future, is_stored_answer)))
 
-    def _change(self, verb: str, id: str, address: str) -> RaftFuture[Any]:
-        raft = self.raft
-        member = raft.get_configuration().configuration.find(id)
-        if member is None and (verb not in ("add", "add-nonvoter", "join") or not address):
-            raise no_member(id)
-        address = address or (member.address if member is not None else "")
-        match verb:
-            case "add":
-                return raft.add_voter(id, address)
-            case "join":
-                return self._taking_in.begin(id, address)
-            case "add-nonvoter" if member is not None and member.suffrage is Suffrage.VOTER:
-                return demote(raft, id, address)
-            case "add-nonvoter":
-                return raft.add_nonvoter(id, address)
-            case "demote":
-                return demote(raft, id)
-            case "remove":
-                return remove(raft, id)
-        if id == self._id:  # Already the leader. Succeed, so that the request is idempotent.
-            return raft.verify_leader()
-        return raft.leadership_transfer(id)
+    def _apply_command(self, proposal: ApplyCommand) -> RaftFuture[Any]:
+        command, ttl = proposal
+        check_command_limits(self.fsm, command)  # An older follower forwards it unchecked.
+        if self._sessions is not None:
+            # Even without a TTL, the extension makes the state machine return an encoded result, as it does
+            # for session commands.
+            return self.raft.apply_log(Log(data=command, extensions=extensions.do(ttl=ttl or 0.0)), 0)
+        if ttl is not None:
+            raise ConfigError(UNKNOWN_PROPOSAL)
+        return self.raft.apply(command, 0)
 
     # -- RPCs from other members -------------------------------------------------------------------
 
@@ -517,8 +515,8 @@ class Gateway:
                     "joins": about.get("joins", False),
                 }
                 return pack({**found, **for_members})
-            case [1, "do", list(orders), *_]:
-                return self._answer_orders(orders)
+            case [1, "do", list(proposals), *_]:
+                return self._answer_orders(proposals)
             case [1, "trace", list(traced), *_]:
                 if self.tracing is not None:
                     self.tracing.hear(traced)
@@ -534,7 +532,7 @@ class Gateway:
         future.add_done_callback(lambda _: answer.try_set_result(pack(outcome_of(future))))
         return answer
 
-    def _answer_orders(self, orders: list[Order]) -> RaftFuture[bytes]:
+    def _answer_orders(self, proposals: list[WireProposal]) -> RaftFuture[bytes]:
         answer: RaftFuture[bytes] = RaftFuture(self._runtime)
         outcomes: dict[int, Outcome] = {}
         lock = self._runtime.lock()
@@ -542,14 +540,14 @@ class Gateway:
         def done(number: int, outcome: Outcome) -> None:
             with lock:
                 outcomes[number] = outcome
-                is_last = len(outcomes) == len(orders)
+                is_last = len(outcomes) == len(proposals)
             if is_last:
-                answer.try_set_result(pack_outcomes([outcomes[one] for one in range(len(orders))]))
+                answer.try_set_result(pack_outcomes([outcomes[one] for one in range(len(proposals))]))
 
-        if not orders:
+        if not proposals:
             answer.try_set_result(pack([]))
-        for number, order in enumerate(orders):
-            self._do(order, partial(done, number))
+        for number, fields in enumerate(proposals):
+            self._do(fields, partial(done, number))
         return answer
 
 

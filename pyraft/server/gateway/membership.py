@@ -6,16 +6,45 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from ...configuration import Server
+from ...configuration import Server, Suffrage
 from ...core.rules.membership import Change, MembershipChange
 from ...errors import ConfigError, NotAppliedError, RaftError, UnsupportedProtocolError
 from ...futures import IndexFuture, RaftFuture
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store.codec import pack, unpack
-from .proposals import VERSION
+from .proposals import VERSION, ChangeMembers, no_member
 
 _ASK_SECONDS = 2.0
+
+
+def change_members(raft: Raft, joins: TakingIn, change: ChangeMembers) -> RaftFuture[Any]:
+    """Start a membership change or a leadership transfer on the leader.
+
+    Raises:
+        NotFoundError: If the server is not a member and is not being added with an address.
+    """
+    verb, id, address = change
+    member = raft.get_configuration().configuration.find(id)
+    if member is None and (verb not in ("add", "add-nonvoter", "join") or not address):
+        raise no_member(id)
+    address = address or (member.address if member is not None else "")
+    match verb:
+        case "add":
+            return raft.add_voter(id, address)
+        case "join":
+            return joins.begin(id, address)
+        case "add-nonvoter" if member is not None and member.suffrage is Suffrage.VOTER:
+            return demote(raft, id, address)
+        case "add-nonvoter":
+            return raft.add_nonvoter(id, address)
+        case "demote":
+            return demote(raft, id)
+        case "remove":
+            return remove(raft, id)
+    if id == raft.status().id:  # Already the leader. Succeed, so that the request is idempotent.
+        return raft.verify_leader()
+    return raft.leadership_transfer(id)
 
 
 class TakingIn:

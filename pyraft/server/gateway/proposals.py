@@ -28,14 +28,7 @@ VERSION = 1
 MOST_ANSWER_BYTES = 15 << 20
 """Limit on the total size of the outcomes in one response. The limit of ``Raft.ask`` is slightly higher."""
 
-Order = list[Any]
-"""A request for the leader, in its wire format:
-
-- ``["apply", command]``: a command without a session.
-- ``["keep", command, ttl]``: a command with a session of its own.
-- ``["open", ttl]``, ``["do", session, request]`` and ``["end", session, ttl]``: requests of a client session.
-- ``["members", verb, id, address]``: a membership change or a leadership transfer.
-"""
+UNKNOWN_PROPOSAL = "this member does not recognize the proposal; it may be running an older version"
 
 ANSWERED, MOVED, REFUSED, UNKNOWN, WRONG, FAILED, TOO_LARGE, WRONG_COMMAND, NOT_HANDED_OVER = range(9)
 """The kinds of outcome. The numbers are part of the wire format:
@@ -50,6 +43,87 @@ ANSWERED, MOVED, REFUSED, UNKNOWN, WRONG, FAILED, TOO_LARGE, WRONG_COMMAND, NOT_
 7. A session command is invalid, and nothing was applied. The data is ``[number, is_too_large, text]``.
 8. The leadership transfer failed, and the leader is unchanged.
 """
+
+
+class ApplyCommand(NamedTuple):
+    """A command from a client without a session. With a ``ttl``, it gets a session of its own."""
+
+    command: bytes
+    ttl: float | None = None
+
+
+class OpenSession(NamedTuple):
+    """A request to open a client session."""
+
+    ttl: float
+
+
+class SessionBatch(NamedTuple):
+    """A session's commands as its client encoded them. An empty ``body`` is a keepalive."""
+
+    session: int
+    body: bytes
+
+
+class EndSession(NamedTuple):
+    """A request to close a session that was opened with ``ttl``, or with any TTL if that is 0."""
+
+    session: int
+    ttl: float = 0.0
+
+
+class ChangeMembers(NamedTuple):
+    """A membership change or a leadership transfer. See ``Gateway.change``."""
+
+    verb: str
+    id: str
+    address: str
+
+
+SessionProposal = OpenSession | SessionBatch | EndSession
+Proposal = ApplyCommand | SessionProposal | ChangeMembers
+
+WireProposal = list[Any]
+"""A proposal as it is sent: a tag, the proposal's fields, and a ``traceparent`` if it is traced."""
+
+_TAGS: dict[type, str] = {
+    ApplyCommand: "keep",
+    OpenSession: "open",
+    SessionBatch: "do",
+    EndSession: "end",
+    ChangeMembers: "members",
+}
+
+
+def encode_proposal(proposal: Proposal) -> WireProposal:
+    """Return the wire form of a proposal."""
+    if isinstance(proposal, ApplyCommand) and proposal.ttl is None:
+        return ["apply", proposal.command]
+    return [_TAGS[type(proposal)], *proposal]
+
+
+def decode_proposal(fields: object) -> Proposal:
+    """Return the proposal for a wire form.
+
+    Raises:
+        ConfigError: If the tag is unknown or a field has the wrong type.
+    """
+    match fields:
+        case ["apply", bytes(command), *_]:
+            return ApplyCommand(command)
+        case ["keep", bytes(command), float(ttl), *_]:
+            return ApplyCommand(command, ttl)
+        case ["open", float(ttl), *_]:
+            return OpenSession(ttl)
+        case ["do", int(session), bytes(body), *_]:
+            return SessionBatch(session, body)
+        case ["end", int(session), float(ttl), *_]:
+            return EndSession(session, ttl)
+        case ["end", int(session), *_]:
+            return EndSession(session)
+        case ["members", str(verb), str(id), str(address), *_]:
+            return ChangeMembers(verb, id, address)
+    raise ConfigError(UNKNOWN_PROPOSAL)
 
 
 class NotFoundError(ConfigError):
@@ -89,6 +163,32 @@ class Outcome(NamedTuple):
         if self.kind == WRONG and str(self.data).startswith(_NO_MEMBER):
             error = NotFoundError
         raise error(str(self.data))
+
+
+class Job:
+    """A proposal with its wire form, its deadline and the future that receives its outcome."""
+
+    __slots__ = ("deadline", "fields", "future", "proposal")
+
+    def __init__(
+        self, proposal: Proposal, fields: WireProposal, deadline: float, future: RaftFuture[Any]
+    ) -> None:
+        self.proposal = proposal
+        self.fields = fields
+        self.deadline = deadline
+        self.future = future
+
+    @property
+    def size(self) -> int:
+        """The approximate size in bytes."""
+        return 64 + sum(len(field) for field in self.fields if isinstance(field, bytes | str))
+
+    def finish(self, outcome: Outcome) -> None:
+        """Complete the future with the outcome's result or error."""
+        try:
+            self.future.try_set_result(outcome.result())
+        except Exception as error:
+            self.future.try_set_exception(error)
 
 
 _ERRORS: dict[int, type[RaftError]] = {

@@ -13,7 +13,19 @@ from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, check_command, extensions, pack_answer, pack_refusal
 from ...store.codec import pack, unpack_request, was_not_admitted
-from .proposals import ANSWERED, MOVED, REFUSED, UNKNOWN, WRONG_COMMAND, Order, Outcome, outcome_of
+from .proposals import (
+    ANSWERED,
+    MOVED,
+    REFUSED,
+    UNKNOWN,
+    WRONG_COMMAND,
+    EndSession,
+    OpenSession,
+    Outcome,
+    SessionBatch,
+    SessionProposal,
+    outcome_of,
+)
 from .session_expiry import Keeper
 
 VERSION = 1
@@ -81,7 +93,7 @@ class SessionOrders:
         """Stop the session expiry thread."""
         self._keeper.stop()
 
-    def begin(self, order: Order, done: Done) -> list[RaftFuture[bytes]]:
+    def begin(self, proposal: SessionProposal, done: Done) -> list[RaftFuture[bytes]]:
         """Execute a session proposal, and call ``done`` exactly once with its outcome.
 
         Returns:
@@ -90,12 +102,12 @@ class SessionOrders:
         Raises:
             RaftError: If nothing was submitted. ``done`` is not called in that case.
         """
-        match order:
-            case ["open", float(ttl), *_]:
+        match proposal:
+            case OpenSession(ttl):
                 self._open(ttl, done)
-            case ["do", int(session), b"", *_]:
+            case SessionBatch(session, b""):
                 self._hear(session, _Request(0, 0, []), done)
-            case ["do", int(session), bytes(body), *_]:
+            case SessionBatch(session, body):
                 request = _read(body)
                 if not request.commands:
                     self._hear(session, request, done)
@@ -103,12 +115,10 @@ class SessionOrders:
                     return self._apply(session, request, done)
                 else:
                     self._refuse(session, request.session_ttl, done)
-            case ["end", int(session), float(ttl), *_] if not self._is_its_own(session, ttl):
+            case EndSession(session, ttl) if not self._is_its_own(session, ttl):
                 self._refuse(session, ttl, done)
-            case ["end", int(session), *_]:
+            case EndSession(session):
                 self._end(session, done)
-            case _:
-                raise ConfigError("this member does not know that order: is it of an older version?")
         return []
 
     def _open(self, ttl: float, done: Done) -> None:

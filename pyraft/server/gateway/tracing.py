@@ -24,8 +24,7 @@ if TYPE_CHECKING:
 
     from ...raft import Raft
     from ...runtime import Inbox, Runtime, Task
-    from ..http.messages import Request
-    from .proposals import Order
+    from .proposals import WireProposal
 
 _log = logging.getLogger(__name__)
 _MOST_STEPS = 10_000
@@ -94,21 +93,21 @@ class Tracing:
         self._inbox.put(_Stop())
         self._task.join(5.0)
 
-    def request(self, request: Request, label: str) -> AbstractContextManager[Any]:
-        """Return a context manager for the span of an HTTP request, continuing the trace in its headers."""
+    def request(self, name: str, traceparent: str | None) -> AbstractContextManager[Any]:
+        """Return a context manager for the span of an HTTP request, continuing the trace in ``traceparent``."""
         from opentelemetry import trace
 
         parent = None
         # Otherwise, middleware has already started a span.
         if not trace.get_current_span().get_span_context().is_valid:
-            parent = _context_of(request.header("traceparent") or "")
+            parent = _context_of(traceparent or "")
         about = {"pyraft.server": self._id}
         span: AbstractContextManager[Any] = self._tracer.start_as_current_span(
-            f"{request.method} {label}", parent, trace.SpanKind.SERVER, about
+            name, parent, trace.SpanKind.SERVER, about
         )
         return span
 
-    def mark(self, order: Order) -> Order:
+    def mark(self, fields: WireProposal) -> WireProposal:
         """Return the proposal with the caller's ``traceparent`` appended, if the current span is sampled.
 
         Members that do not trace ignore the additional field.
@@ -117,19 +116,19 @@ class Tracing:
 
         span = trace.get_current_span().get_span_context()
         if not span.is_valid or not span.trace_flags.sampled:
-            return order
-        return [*order, headers_of(span)["traceparent"]]
+            return fields
+        return [*fields, headers_of(span)["traceparent"]]
 
-    def follow(self, order: Order, futures: Sequence[RaftFuture[Any]]) -> None:
+    def follow(self, fields: WireProposal, futures: Sequence[RaftFuture[Any]]) -> None:
         """Trace the commands that the leader submitted for a proposal. ``futures`` must be in log order."""
-        if not futures or not isinstance(order[-1], str):
+        if not futures or not isinstance(fields[-1], str):
             return
         began = self._runtime.wall_time_ns()
 
         def done(_: object) -> None:
             indexes = [_index_of(future) for future in futures]
             if all(indexes):
-                entries = _Traced(min(indexes), max(indexes), order[-1])
+                entries = _Traced(min(indexes), max(indexes), fields[-1])
                 self._inbox.put(_Done(entries, began, self._runtime.wall_time_ns()))
 
         futures[-1].add_done_callback(done)

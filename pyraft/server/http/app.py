@@ -27,7 +27,8 @@ from ...raft import Raft
 from ..gateway.gateway import Gateway
 from ..gateway.proposals import NotFoundError, WrongCommandError
 from ..gateway.reads import NO_STORE
-from .auth import READ, Guard
+from .auth import READ, Authorizer
+from .backup import Transfers
 from .messages import (
     Answer,
     Budget,
@@ -58,7 +59,7 @@ class App:
     """
 
     def __init__(
-        self, raft: Raft, fsm: FSM, *, guard: Guard | None = None, gateway: Gateway | None = None
+        self, raft: Raft, fsm: FSM, *, guard: Authorizer | None = None, gateway: Gateway | None = None
     ) -> None:
         """Create the application.
 
@@ -70,7 +71,9 @@ class App:
             gateway: An existing gateway to share. By default, the application creates its own.
         """
         self.gateway = Gateway(raft, fsm) if gateway is None else gateway
-        self._guard = Guard() if guard is None else guard
+        if self.gateway.transfers is None:  # Applications that share a gateway also share the transfer limit.
+            self.gateway.transfers = Transfers(self.gateway.upload_directory)
+        self._guard = Authorizer() if guard is None else guard
         self._budget = Budget()
         self._watches: Watches | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -118,7 +121,7 @@ class App:
             if tracing is None or route.is_endless:
                 answer = await route.serve(self.gateway, request, name)
             else:
-                with tracing.request(request, label):
+                with tracing.request(f"{request.method} {label}", request.header("traceparent")):
                     answer = await route.serve(self.gateway, request, name)
         except Gone:
             return

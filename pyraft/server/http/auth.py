@@ -28,10 +28,10 @@ CERTIFICATE = "certificate"
 """The word that replaces the token hash for a client that authenticates with a certificate."""
 
 
-class Guard:
+class Authorizer:
     """The access policy of an ``App``: the accepted host names and the rights of each client."""
 
-    def __init__(self, hosts: Iterable[str] | None = None, rights: Rights | None = None) -> None:
+    def __init__(self, hosts: Iterable[str] | None = None, rights: AccessList | None = None) -> None:
         """Create an authorizer.
 
         Args:
@@ -57,7 +57,7 @@ class Guard:
         """Check that the sender of a request has ``right``, or check only the headers if ``right`` is None.
 
         Raises:
-            Refusal: With status 421 for an unknown host, 401 for missing or unknown credentials, and 403 for
+            HttpError: With status 421 for an unknown host, 401 for missing or unknown credentials, and 403 for
                 a cross-origin write or an insufficient right.
         """
         host = request.header("host") or ""
@@ -163,7 +163,7 @@ def _authority(origin: str) -> str:
     return origin.lower().partition("://")[2]
 
 
-class Rights:
+class AccessList:
     """The rights of clients, identified by bearer token or by certificate name.
 
     Only the SHA-256 hash of each token is stored.
@@ -197,7 +197,7 @@ class Rights:
         self._tokens = [_client(f"client {number}", *one) for number, one in enumerate(tokens, 1)]
 
     @classmethod
-    def load(cls, path: str | os.PathLike[str]) -> Rights:
+    def load(cls, path: str | os.PathLike[str]) -> AccessList:
         """Load an access list from a token file.
 
         Each line has the form ``name rights sha256`` or ``name rights certificate``. ``#`` starts a comment.
@@ -229,7 +229,7 @@ class Rights:
         if self._seen == self._stamp or self._seen != seen:
             return False
         self._stamp = self._seen
-        tokens = Rights(self._read(self.file))._tokens
+        tokens = AccessList(self._read(self.file))._tokens
         if tokens != self._tokens:
             self._tokens = tokens
             self.version += 1
@@ -299,6 +299,12 @@ class Rights:
                 if hmac.compare_digest(digest, known):
                     found = level
         return found
+
+
+Guard = Authorizer
+"""Alias of ``Authorizer``."""
+Rights = AccessList
+"""Alias of ``AccessList``."""
 
 
 def _is_triple(token: object) -> bool:

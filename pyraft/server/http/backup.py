@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator
 from contextlib import suppress
 from math import inf
 from tempfile import TemporaryFile, gettempdir
-from typing import TYPE_CHECKING, BinaryIO, cast
+from typing import BinaryIO, cast
 from urllib.parse import quote
 
 from ..._addresses import reachable
@@ -28,10 +28,8 @@ from ...errors import (
 from ...futures import RaftFuture, SnapshotFuture
 from ...snapshots.backup_file import backup_bytes, backup_pieces
 from ...snapshots.base import SnapshotMeta
+from ..gateway.gateway import Gateway
 from .messages import Answer, Refusal, Request, in_json
-
-if TYPE_CHECKING:
-    from ..gateway.gateway import Gateway
 
 MOST_TRANSFERS = 4
 _PIECE_BYTES = 512 * 1024

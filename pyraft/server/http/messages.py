@@ -12,7 +12,7 @@ from math import isnan
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl, unquote_to_bytes
 
-from ...errors import ConfigError, OutcomeUnknownError
+from ...errors import OutcomeUnknownError
 from ...futures import RaftFuture
 
 T = TypeVar("T")
@@ -72,7 +72,7 @@ class Budget:
         """Reserve ``count`` bytes.
 
         Raises:
-            Refusal: If not enough of the budget remains.
+            HttpError: If not enough of the budget remains.
         """
         if count > self._left:
             raise Refusal(
@@ -103,7 +103,7 @@ def in_json(status: int, value: Any, headers: Mapping[str, str] | None = None) -
     return Answer(status, text.encode(), {"content-type": "application/json", **(headers or {})})
 
 
-NAMES = "pyraft._addresses"
+NAMES = "pyraft.names"
 """The ASGI scope extension that holds the names in the client's certificate."""
 
 
@@ -114,7 +114,7 @@ class Request:
         """Parse the request's headers, path and query.
 
         Raises:
-            Refusal: If the URL is not percent-encoded UTF-8.
+            HttpError: If the URL is not percent-encoded UTF-8.
         """
         self.method: str = scope["method"]
         self.headers = {bytes(name).lower(): bytes(value) for name, value in scope["headers"]}
@@ -173,8 +173,8 @@ class Request:
         """Read and return the entire body.
 
         Raises:
-            Refusal: If the body is too large, times out, or was dropped by the web server.
-            Gone: If the client disconnected.
+            HttpError: If the body is too large, times out, or was dropped by the web server.
+            ClientDisconnected: If the client disconnected.
         """
         announced = self.headers.get(b"content-length", b"0")
         if not announced.isdigit() or int(announced) > MOST_BODY_BYTES:
@@ -207,8 +207,8 @@ class Request:
         Call this method until ``is_complete`` is true.
 
         Raises:
-            Refusal: If the chunk does not arrive in time.
-            Gone: If the client disconnected.
+            HttpError: If the chunk does not arrive in time.
+            ClientDisconnected: If the client disconnected.
         """
         try:
             async with asyncio.timeout(_BODY_SECONDS):
@@ -258,7 +258,7 @@ async def write(send: Send, answer: Answer, request: Request | None, budget: Bud
     """Send a response, no faster than the client reads it.
 
     Raises:
-        Refusal: If the memory budget is exhausted. Nothing has been sent in that case.
+        HttpError: If the memory budget is exhausted. Nothing has been sent in that case.
     """
     if answer.pieces is not None and request is not None:
         await _write_pieces(send, answer, answer.pieces, request)
@@ -300,11 +300,6 @@ async def in_time(future: RaftFuture[T], request: Request, seconds: float | None
         raise OutcomeUnknownError(
             "timed out waiting for a response: the request may have been applied, or may still be"
         ) from error
-
-
-def config_error(error: Exception) -> Refusal:
-    """Return a 400 error for an invalid request."""
-    return Refusal(400, str(error) if isinstance(error, ConfigError) else repr(error))
 
 
 async def _begin(send: Send, answer: Answer, length: int | None) -> None:

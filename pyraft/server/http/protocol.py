@@ -88,7 +88,7 @@ class Connection(HttpToolsProtocol):
         """
         if self._is_refused:
             self._refuse(
-                b"503 Service Unavailable", b"too many connections are open: ask another member", data
+                b"503 Service Unavailable", b"too many connections are open; use another member", data
             )
             return
         self._has_moved = False
@@ -98,7 +98,7 @@ class Connection(HttpToolsProtocol):
             if self._owes_an_answer:
                 self.transport.abort()
             else:
-                self._refuse(b"431 Request Header Fields Too Large", b"the address and headers are too long")
+                self._refuse(b"431 Request Header Fields Too Large", b"the URL and headers are too long")
         elif self.cycle is not None and self.cycle.response_complete:
             # After an empty line or the rest of a rejected body, uvicorn would otherwise wait forever.
             self._unset_keepalive_if_required()
@@ -123,7 +123,7 @@ class Connection(HttpToolsProtocol):
         else:
             self._refuse(
                 b"400 Bad Request",
-                b"this is no request of HTTP/1.1. If there is a blank in the address, write %20",
+                b"invalid HTTP/1.1 request. If the URL contains a space, encode it as %20",
             )
 
     def _refuse(self, status: bytes, text: bytes, request: bytes = b"") -> None:

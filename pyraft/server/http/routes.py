@@ -15,11 +15,12 @@ from ...errors import RaftError, ReadTimeoutError, UnsupportedProtocolError
 from ...store import Store, check_command, commands, extensions
 from ...store.codec import refusal
 from ..gateway.gateway import Gateway
+from ..gateway.health import DOWN, judge
 from ..gateway.reads import NO_STORE
 from ..gateway.sessions import SHORTEST_TTL
 from .auth import ADMIN, READ, WRITE
-from .dashboard import serve_page
-from .health import DOWN, judge
+from .backup import Transfers
+from .dashboard import serve_overview, serve_page
 from .messages import Answer, Refusal, Request, in_json, in_time
 from .metrics import exposition
 from .reads import read_fresh
@@ -55,7 +56,7 @@ class Route(NamedTuple):
     @property
     def is_endless(self) -> bool:
         """Whether the response is a stream that lasts until the client disconnects."""
-        return self.serve is None or self.serve is _look
+        return self.serve is None or self.serve is serve_overview
 
     def check(self, request: Request) -> None:
         """Raise ``HttpError`` if a parameter is misspelled. With ``tll=60``, for example, a key would never
@@ -71,7 +72,7 @@ def find_route(request: Request) -> tuple[Route, str]:
     """Return the route for a request, and the key or id in its path.
 
     Raises:
-        Refusal: If the path is unknown or does not support the method.
+        HttpError: If the path is unknown or does not support the method.
     """
     if request.path in ("", "/"):
         return _route({"GET": Route(serve_page, None)}, request), ""
@@ -297,7 +298,7 @@ async def _status(gateway: Gateway, request: Request, name: str) -> Answer:
     if "alone" in request.query:
         return in_json(200, me)
     members = await _everybody(gateway)
-    verdict = judge(me["id"], members, me["problems"])
+    verdict = judge(me["id"], members, me["problems"], own_unreachable=me["unreachable"])
     return in_json(
         200,
         {
@@ -324,24 +325,25 @@ async def _ready(gateway: Gateway, request: Request, name: str) -> Answer:
     return in_json(200, {"ready": True})
 
 
-async def _look(gateway: Gateway, request: Request, name: str) -> Answer:
-    return await gateway.overview.serve()
-
-
 async def _metrics(gateway: Gateway, request: Request, name: str) -> Answer:
     return exposition(gateway)
 
 
+def _backups(gateway: Gateway) -> Transfers:
+    assert isinstance(gateway.transfers, Transfers)  # Set by App.
+    return gateway.transfers
+
+
 async def _snapshot(gateway: Gateway, request: Request, name: str) -> Answer:
-    return await gateway.transfers.snapshot(gateway, request)
+    return await _backups(gateway).snapshot(gateway, request)
 
 
 async def _backup(gateway: Gateway, request: Request, name: str) -> Answer:
-    return await gateway.transfers.send(gateway, request)
+    return await _backups(gateway).send(gateway, request)
 
 
 async def _restore(gateway: Gateway, request: Request, name: str) -> Answer:
-    return await gateway.transfers.take(gateway, request)
+    return await _backups(gateway).take(gateway, request)
 
 
 _NAMED = ("keys", "members", "sessions")
@@ -370,7 +372,7 @@ _ROUTES: dict[str, dict[str, Route]] = {
     "snapshot": {"POST": Route(_snapshot, ADMIN)},
     "backup": {"GET": Route(_backup, ADMIN), "PUT": Route(_restore, ADMIN)},
     "status": {"GET": Route(_status, READ)},
-    "overview": {"GET": Route(_look, READ)},
+    "overview": {"GET": Route(serve_overview, READ)},
     "metrics": {"GET": Route(_metrics, READ)},
     "health": {"GET": Route(_health, None)},
     "ready": {"GET": Route(_ready, None)},

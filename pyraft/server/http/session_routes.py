@@ -69,7 +69,7 @@ def session_id(text: str) -> int:
     """Parse the session id in a path.
 
     Raises:
-        Refusal: If ``text`` is not a valid session id.
+        HttpError: If ``text`` is not a valid session id.
     """
     if not text.isascii() or not text.isdecimal() or len(text) > 19 or not 0 < int(text) < 1 << 63:
         raise Refusal(404, f"invalid session id {text!r:.80}")

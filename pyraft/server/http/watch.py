@@ -172,7 +172,7 @@ class Watches:
         """Run ``follow`` to send events until it returns or the client disconnects.
 
         Raises:
-            Refusal: If too many streams are open or the server is shutting down.
+            HttpError: If too many streams are open or the server is shutting down.
         """
         if self._count >= MOST_WATCHES or self.is_over:
             raise Refusal(

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from statistics import median_low
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..._addresses import shown
 from ...core.state.problems import in_plain_words
@@ -47,7 +47,20 @@ class Verdict:
         return asdict(self)
 
 
-def judge(asked: str, members: Sequence[Member], own_problems: Sequence[str], rate: float = 0.0) -> Verdict:
+class _Report(NamedTuple):
+    """A problem that members report, and the id of the peer if the problem is that it is unreachable."""
+
+    text: str
+    unreachable: str | None
+
+
+def judge(
+    asked: str,
+    members: Sequence[Member],
+    own_problems: Sequence[str],
+    rate: float = 0.0,
+    own_unreachable: Mapping[str, str] | None = None,
+) -> Verdict:
     """Assess the health of the cluster as seen from one server.
 
     Args:
@@ -65,13 +78,19 @@ def judge(asked: str, members: Sequence[Member], own_problems: Sequence[str], ra
     leader = _leader(members, answering)
     term = max((int(one.get("term", 0)) for one in answering), default=0)
     is_member = any(one["id"] == asked for one in members)
-    wrong = [] if is_member else [f"{shown(asked)}: {text}" for text in own_problems]
-    wrong += _complaints(leader, answering)
-    about = {one["id"]: _about(one, leader, wrong, max(_FAR_BEHIND, 2 * rate)) for one in members}
+    own = {"id": asked, "problems": own_problems, "unreachable": own_unreachable or {}}
+    reports = [
+        *_complaints(None, [] if is_member else [own], members),
+        *_complaints(leader, answering, members),
+    ]
+    unreachable = {report.unreachable for report in reports}
+    max_lag = max(_FAR_BEHIND, 2 * rate)
+    about = {one["id"]: _about(one, leader, one["id"] in unreachable, max_lag) for one in members}
     for id, text in _wrong_clocks(answering):
         about[id].append(text)
-    slow = [_place(one) for one in answering if about[one["id"]] and _why_slow(one)]
-    wrong = [text for text in wrong if not any(f"{place} is missing" in text for place in slow)]
+    # A member that responds but is too slow to keep up is not also listed as unreachable.
+    slow = {one["id"] for one in answering if about[one["id"]] and _why_slow(one)}
+    wrong = [report.text for report in reports if report.unreachable not in slow]
     wrong += [text for texts in about.values() for text in texts]
     ill = [one["id"] for one in answering if about[one["id"]]]
     wrong += _different_tokens(asked, answering)
@@ -133,24 +152,44 @@ def _why_nobody_leads(answering: Iterable[Member]) -> str:
     return "No leader: commands wait until the election completes"
 
 
-def _complaints(leader: Member | None, answering: Sequence[Member]) -> list[str]:
+def _complaints(
+    leader: Member | None, answering: Sequence[Member], members: Sequence[Member]
+) -> list[_Report]:
     """Return the members' own problem reports, the leader's first, merging those that several members share."""
-    speakers = sorted(answering, key=lambda one: one is not leader)
-    found: dict[str, tuple[str, list[str]]] = {}
-    for speaker in speakers:
-        for text in speaker.get("problems", ()):
-            key = re.sub(r"\d+ s\b", "", text)  # each has counted its own seconds
-            found.setdefault(key, (text, []))[1].append(shown(speaker["id"]))
-    return [f"{', '.join(who)}: {text}" for text, who in found.values()]
+    reporters = sorted(answering, key=lambda one: one is not leader)
+    found: dict[str, tuple[_Report, list[str]]] = {}
+    for reporter in reporters:
+        for text in reporter.get("problems", ()):
+            report = _Report(text, _unreachable_peer(reporter, text, members))
+            found.setdefault(_without_durations(text), (report, []))[1].append(shown(reporter["id"]))
+    return [report._replace(text=f"{', '.join(ids)}: {report.text}") for report, ids in found.values()]
 
 
-def _about(member: Member, leader: Member | None, said: Sequence[str], far: float) -> list[str]:
+def _without_durations(text: str) -> str:
+    """Remove the durations from a problem, because they differ between members and over time."""
+    return re.sub(r"\d+ s\b", "", text)
+
+
+def _unreachable_peer(reporter: Member, text: str, members: Sequence[Member]) -> str | None:
+    """Return the id of the peer that the problem ``text`` reports as unreachable, or None."""
+    if "unreachable" in reporter:
+        problem = _without_durations(text)
+        ids = (id for id, entry in reporter["unreachable"].items() if _without_durations(entry) == problem)
+    else:  # Older versions send only the text, with this phrase.
+        ids = (
+            one["id"]
+            for one in members
+            if f"{shown(one['id'])} at {shown(one['address'])} is missing" in text
+        )
+    return next(ids, None)
+
+
+def _about(member: Member, leader: Member | None, is_reported_unreachable: bool, max_lag: float) -> list[str]:
     """Return the problems of a member that show only in comparison with the others, or in its metrics."""
     id, place = shown(member["id"]), _place(member)
-    is_said = any(f"{place} is missing" in text for text in said)
     if member["answers"] is False:
         why = in_plain_words(member.get("error", ""), member["id"], member["address"])
-        return [] if is_said else [f"{place} is unreachable: {why}"]
+        return [] if is_reported_unreachable else [f"{place} is unreachable: {why}"]
     if not member["answers"] or "commit_index" not in member:
         return []
     found = []
@@ -158,15 +197,15 @@ def _about(member: Member, leader: Member | None, said: Sequence[str], far: floa
         found.append(f"{id} shut down after a failure: {member['failure']}")
     if leader is not None and "commit_index" in leader and member is not leader:
         behind = int(leader["commit_index"]) - int(member["last_index"])
-        if behind > far:
+        if behind > max_lag:
             how = leader.get("peers", {}).get(member["id"], {}).get("state")
             reason = "it is receiving a snapshot" if how == "snapshot" else _why_slow(member)
             reason = reason or "its network connection is slow, or it has just restarted or reconnected"
             found.append(f"{id} is {behind:,} entries behind: {reason}")
-        elif is_said and (reason := _why_slow(member)):
+        elif is_reported_unreachable and (reason := _why_slow(member)):
             found.append(f"{id} is reachable but cannot keep up: {reason}")
     unapplied = int(member["commit_index"]) - int(member["applied_index"])
-    if unapplied > far:
+    if unapplied > max_lag:
         found.append(f"{id} has {unapplied:,} committed entries left to apply: its state machine is slow")
     return found
 
