@@ -55,12 +55,12 @@ The CLI form is a template or a function. Either receives the string literals in
 """
 
 # One pass over the text, so that an id that looks like a call is not translated a second time.
-_ANY_ADVICE = re.compile("|".join(f"(?P<_{index}>{pattern})" for index, (pattern, _) in enumerate(ADVICE)))
+_ANY_ADVICE = "|".join(f"(?P<_{index}>{pattern})" for index, (pattern, _) in enumerate(ADVICE))
 
 
 def in_commands(text: str) -> str:
     """Return ``text`` with each Python call or argument replaced by its CLI form."""
-    return _ANY_ADVICE.sub(_cli_form, text)
+    return re.sub(_ANY_ADVICE, _cli_form, text)
 
 
 def shell_word(text: str) -> str:
