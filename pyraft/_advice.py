@@ -11,8 +11,9 @@ from ast import literal_eval
 from collections.abc import Callable
 from shlex import quote
 
+# Hints whose CLI form is more than a translated call. Messages must use these constants.
+NO_CLUSTER_HINT = "pass bootstrap= to open(), call bootstrap_cluster(), or add it to a cluster"
 OTHER_TRANSPORT_HINT = "perhaps it uses another transport"
-"""The hint for a peer that speaks another protocol. Messages must use this constant to be translated."""
 
 _STRING = r"""('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
 """A string as ``repr`` formats it."""
@@ -38,15 +39,14 @@ ADVICE: tuple[tuple[str, str | Callable[..., str]], ...] = (
     (rf"(?<=[Cc]all )add_nonvoter\({_STRING}, {_STRING}\)", "`pyraft members move {} {}`"),
     (rf"add_nonvoter\({_STRING}, {_STRING}\)", "`pyraft members add {} {} --no-vote`"),
     (r"recover_cluster\b(?:\(\))?", "`pyraft recover`"),
-    (r"bootstrap_cluster\(\)", "`pyraft serve --members` (or --join for an existing cluster)"),
-    (r"(?:Raft\.|(?<![\w.]))open\(\)", "`pyraft serve`"),
+    (re.escape(NO_CLUSTER_HINT), "use --members to create a cluster, or --join to join an existing one"),
     (r"bootstrap=", "--members"),
     (rf"advertise={_STRING}", "--advertise {}"),
     (rf"tls={_NO_VALUE}", "--ca, --certificate and --key"),
     (rf"rights={_NO_VALUE}", "--tokens"),
     (r"insecure=True", "--insecure"),
     (rf"\{{{_MEMBER}(?:, {_MEMBER})*\}}", _member_list),
-    # Every `pyraft serve` uses the same transport, so the likely cause is a different one.
+    # Every `pyraft serve` uses the same transport, so a wrong port is the more likely cause.
     (re.escape(OTHER_TRANSPORT_HINT), "perhaps that is its client port"),
 )
 """Pairs of a pattern and its CLI form, in order of precedence.

@@ -20,6 +20,7 @@ from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from ..._addresses import shown
+from ..._advice import NO_CLUSTER_HINT, OTHER_TRANSPORT_HINT
 from ...configuration import Configuration, Server, Suffrage
 from ...fsm import FSM
 from ...transport.base import PossibleProtocolMismatchError, WrongServerError
@@ -197,6 +198,11 @@ class Problems:
         missing = [one.tell(now) for one in self._missing_peers() if one.peer.id not in others]
         return (*texts, *missing)
 
+    def unreachable(self) -> dict[str, str]:
+        """Return the message for each unreachable member, by server id."""
+        now = self._now()
+        return {missing.peer.id: missing.tell(now) for missing in self._missing_peers()}
+
     def why_no_leader(self) -> str:
         """Return the current problems as one message for a caller that is waiting for a leader. Never empty."""
         voters = _names(self._state.configuration.voters)
@@ -232,10 +238,7 @@ class Problems:
         if "arrival" in self._notes:
             return []
         if not members.servers:
-            return [
-                "this server has no cluster configuration: pass bootstrap= to open(), call "
-                "bootstrap_cluster(), or add it to a cluster"
-            ]
+            return [f"this server has no cluster configuration: {NO_CLUSTER_HINT}"]
         own = members.find(id)
         if own is None:
             names = _names(members.servers)
@@ -337,7 +340,7 @@ def in_plain_words(error: BaseException | str, id: str, address: str) -> str:
     if any(isinstance(cause, PossibleProtocolMismatchError) for cause in causes) or any(
         external_text in reason for external_text in _PROTOCOL_MISMATCH_TEXTS
     ):
-        return f"{_one_line(reason)} (perhaps it uses another transport, or only one side uses TLS)"
+        return f"{_one_line(reason)} ({OTHER_TRANSPORT_HINT}, or only one side uses TLS)"
     return _one_line(reason)
 
 

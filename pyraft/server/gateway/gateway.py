@@ -327,7 +327,7 @@ class Gateway:
     def _explained(self, error: BaseException) -> BaseException:
         """Return ``error``, with this server's known problems appended if it is a read timeout."""
         why = "; ".join(self.raft.status().problems) if isinstance(error, ReadTimeoutError) else ""
-        return ReadTimeoutError(f"{error} {why}") if why else error
+        return ReadTimeoutError(f"{str(error).rstrip('.')}. Known problems: {why}") if why else error
 
     def answer_reads(self, reads: Sequence[Any]) -> Answers:
         """Run reads against the local state machine and return an encoded result for each.

@@ -70,7 +70,7 @@ def test_servers_may_come_out_of_a_file(tmp_path, monkeypatch, between):
         (["dev", f"{__file__}/below"], "Name a directory"),
         (["dev", "--clients-port", "65534"], "1 to 65535"),
         (["dev", "--clients-port", "7001"], "leave 3 between them"),
-        (["serve", "never-made", "--id", "n1", "--clients", "0.0.0.0:0"], "say --insecure"),
+        (["serve", "never-made", "--id", "n1", "--clients", "0.0.0.0:0"], "pass --insecure"),
         (["put", "x", "1", "--token", "two\nlines"], "the token is no text"),
         (["restore", "no-such-file"], "cannot be read"),
         (["backup", "-"], "name one, and copy or compress it then"),

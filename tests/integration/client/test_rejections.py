@@ -43,9 +43,9 @@ def test_one_member_with_the_new_token_is_enough(tmp_path):
                     pass
         with Client(places, timeout=PATIENCE * 2, token="nobody's") as client:
             for future in (client.put("x", b"1"), client.get("x")):
-                with pytest.raises(ConfigError, match="does not know that token"):
+                with pytest.raises(ConfigError, match="does not recognize the token"):
                     future.result(PATIENCE)
-            with client.watch() as watch, pytest.raises(ConfigError, match="does not know that token"):
+            with client.watch() as watch, pytest.raises(ConfigError, match="does not recognize the token"):
                 next(watch)
 
 
@@ -105,7 +105,7 @@ def test_a_lock_is_given_back_once_the_servers_let_us_in_again(tmp_path):
         ann = Client(server.clients, token="ann", ttl=60)
         hold = ann.lock("x").acquire().result()
         known, rights._tokens = rights._tokens, others._tokens
-        with pytest.raises(ConfigError, match="does not know that token"):
+        with pytest.raises(ConfigError, match="does not recognize the token"):
             hold.release().result()
         rights._tokens = known
         eventually(lambda: not server.fsm.fsm.holders("x"), "it is free")

@@ -44,10 +44,10 @@ def test_status_names_the_certificate_that_has_ended_and_then_the_clock(tmp_path
         eventually(lambda: "certificate has expired" in status(), "it says why")
         assert "Replace the peer's certificate" in status()
         sign(tmp_path, "n3.pem", days=2)  # and nobody is restarted
-        eventually(lambda: "the clock of n3 is 2 hours behind the others'" in status(), "it is back")
+        eventually(lambda: "the clock of n3 is 2 hours behind the other members'" in status(), "it is back")
         # n3 itself names whom it misses until its next connection to each.
         eventually(
-            lambda: "certificate" not in status().replace("Certificates and times", ""),
+            lambda: "certificate" not in status().replace("certificate validation", ""),
             "no certificate is named any more",
         )
         pyraft("put", "colour", "red", *tls, str(tmp_path / "cert.pem"), servers=servers)

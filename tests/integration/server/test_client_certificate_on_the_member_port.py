@@ -117,7 +117,7 @@ def test_a_reader_cannot_join(tmp_path, members, clients, separate, port, caplog
         with joining(
             tmp_path, server.clients if port == "client" else server.raft.status().address, dashboard
         ):
-            eventually(lambda: "new is not taken in" in caplog.text, "the request is rejected")
+            eventually(lambda: "new failed to join" in caplog.text, "the request is rejected")
             assert not is_member(server, "new")
 
 

@@ -55,12 +55,12 @@ def test_tokens_come_and_go_and_a_slip_keeps_the_old_ones(tmp_path, caplog):
             assert b"secret" not in told
 
         file.write_text("ann may read\n")
-        eventually(lambda: "the old ones stay in force" in caplog.text, "it complains")
+        eventually(lambda: "the previous tokens remain in effect" in caplog.text, "it complains")
         assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 401, 200]
-        (said,) = [one for one in caplog.records if "the old ones stay in force" in one.message]
+        (said,) = [one for one in caplog.records if "the previous tokens remain in effect" in one.message]
         assert said.levelno == logging.WARNING
         answer = ask(server, "GET", "/v1/status", Authorization="Bearer ann").json
-        assert "line 1: the second word, for the rights, is none of" in answer["wrong"][0]
+        assert "line 1: the second field (the rights) must be" in answer["wrong"][0]
 
 
 def test_a_file_that_we_were_not_allowed_to_read_is_read_once_we_are(tmp_path, monkeypatch):
@@ -71,7 +71,7 @@ def test_a_file_that_we_were_not_allowed_to_read_is_read_once_we_are(tmp_path, m
     assert not rights.renew()
     with monkeypatch.context() as patch:
         patch.setattr(Path, "read_bytes", lambda path: path.joinpath("not ours").open())
-        with pytest.raises(ConfigError, match="cannot be read"):
+        with pytest.raises(ConfigError, match="failed to read the token file"):
             rights.renew()
 
     before = file.stat().st_ctime_ns
@@ -94,7 +94,7 @@ def test_a_file_is_read_once_it_rests_and_complained_of_once(tmp_path):
     assert rights.level_of("cyd") == 0
     file.unlink()
     assert not rights.renew()
-    with pytest.raises(ConfigError, match="cannot be read"):
+    with pytest.raises(ConfigError, match="failed to read the token file"):
         rights.renew()
     assert not rights.renew()
     assert rights.level_of("cyd") == 0
@@ -113,7 +113,7 @@ def test_checksums_are_taken_as_the_tools_make_them(tmp_path, sum_of, rest):
 
 def test_a_table_is_no_token_file_and_the_text_says_what_is(tmp_path):
     (tmp_path / "tokens").write_text("ann;write;" + 64 * "0")
-    with pytest.raises(ConfigError, match="line 1, is not .*three words, with blanks between them"):
+    with pytest.raises(ConfigError, match="line 1: expected three space-separated fields"):
         Rights.load(tmp_path / "tokens")
 
 
@@ -184,7 +184,7 @@ def test_a_certificate_gives_the_rights_of_its_name(tmp_path):
 
 
 def test_rights_of_certificates_alone_need_tls(tmp_path):
-    with pytest.raises(ConfigError, match="without tls nobody can show one"):
+    with pytest.raises(ConfigError, match="clients cannot present without TLS"):
         Server(
             tmp_path,
             id="n1",

@@ -17,7 +17,7 @@ from pyraft.errors import UnsupportedProtocolError
 from pyraft.futures import RaftFuture
 from pyraft.log import Log
 from pyraft.server import Rights
-from pyraft.server.http.health import judge
+from pyraft.server.gateway.health import judge
 from pyraft.store import commands, extensions, read_answer
 from tests.support.browser import Browser, find_browser
 from tests.support.clusters import PATIENCE, Recorder, eventually
@@ -93,7 +93,7 @@ def test_every_member_tells_of_all(servers):
     leader = leader_of(servers)
     for server in servers:
         with looking(server) as events:
-            now = wait_until(events, lambda event: "all 3 members are well" in event["headline"])
+            now = wait_until(events, lambda event: "all 3 members are healthy" in event["headline"])
         assert now["asked"] == server.raft.status().id
         assert now["leader"] == now["leaders"][0]["leader"] == leader.raft.status().id
         assert [one["id"] for one in now["members"]] == ["n1", "n2", "n3"]
@@ -109,11 +109,11 @@ def test_a_member_with_another_token_file_is_named_and_nothing_of_the_file_is_to
     others = Rights([("ann", "read", hashlib.sha256(b"new").hexdigest())])
     monkeypatch.setattr(servers[2], "_rights", others)
     (wrong,) = ask(servers[0], "GET", "/v1/status").json["wrong"]
-    assert wrong.startswith("the tokens of n3 are not those of n1 and n2")
+    assert wrong.startswith("the tokens of n3 differ from those of n1 and n2")
     assert all(others.mark not in ask(one, "GET", "/v1/status").body.decode() for one in servers)
     assert main(["status", "--servers", servers[0].clients]) == 0
     said = capsys.readouterr().out
-    assert f"leads, and something is wrong\n- {wrong}\n" in said
+    assert f"is the leader, and the cluster is degraded\n- {wrong}\n" in said
 
 
 def test_who_tells_nothing_of_itself_as_hashicorp_raft_is_not_missing(servers, monkeypatch, capsys):
@@ -133,7 +133,9 @@ def test_who_tells_nothing_of_itself_as_hashicorp_raft_is_not_missing(servers, m
     assert (status["healthy"], status["leader"], status["wrong"]) == (True, leader, [])
     assert main(["status", "--servers", servers[0].clients]) == 0
     assert re.search(
-        rf"^n3 +unknown +- .*^{leader} leads, and nobody complains$", capsys.readouterr().out, re.M | re.S
+        rf"^n3 +unknown +- .*^{leader} is the leader, and no problems are reported$",
+        capsys.readouterr().out,
+        re.M | re.S,
     )
 
 
@@ -214,64 +216,68 @@ LEADER = member("a", role="leader")
 @pytest.mark.parametrize(
     ("members", "state", "words"),
     [
-        ([LEADER, member("b"), member("c")], "well", "a leads, and all 3 members are well"),
-        ([LEADER], "well", "a leads, and is alone"),
-        ([LEADER, member("b"), member("c", False, error="refused")], "ill", "1 member of 3 does not answer"),
+        ([LEADER, member("b"), member("c")], "well", "a is the leader, and all 3 members are healthy"),
+        ([LEADER], "well", "a is the leader and the only member"),
+        ([LEADER, member("b"), member("c", False, error="refused")], "ill", "1 of 3 members is unreachable"),
         (
             [LEADER, member("b"), member("c", False, error="Ask to c at c:7000: (111) Connection refused")],
             "ill",
-            "c at c:7000 does not answer: connection refused",
+            "c (c:7000) is unreachable: connection refused",
         ),
         (
             [LEADER, member("b"), member("c", last_index=100)],
             "ill",
-            "c lacks the latest 4,900 entries: the way to it is slow",
+            "c is 4,900 entries behind: its network connection is slow",
         ),
         (
             [LEADER, member("c", last_index=100, write=1.5, late=0.3)],
             "ill",
-            "entries: its disk is slow, and has taken 1.5 s",
+            "behind: its disk is slow (the latest write took 1.5 s",
         ),
-        ([LEADER, member("c", last_index=100, write=0.01, late=0.4)], "ill", "too little processor time"),
+        ([LEADER, member("c", last_index=100, write=0.01, late=0.4)], "ill", "short of CPU time"),
         (
             [LEADER | {"problems": ["c at c:7000 is missing for 9 s: no answer"]}, member("c", write=9.5)],
             "ill",
-            "c is there, and cannot keep up: its disk is slow, and has taken 9.5 s",
+            "c is reachable but cannot keep up: its disk is slow (the latest write took 9.5 s",
         ),
         (
             [LEADER | {"same_tokens": True}, member("b"), member("c", same_tokens=False)],
             "ill",
-            "the tokens of c are not those of a and b",
+            "the tokens of c differ from those of a and b",
         ),
         (
             [LEADER | {"version": "2"}, member("b", version="1"), member("c", version="2")],
             "ill",
-            "a leads, and an upgrade is not finished members run different versions (b: 1; a and c: 2)",
+            "a is the leader, and an upgrade is in progress members run different versions (b: 1; a and c: 2)",
         ),
-        ([LEADER, member("b"), member("c", applied_index=100)], "ill", "4,900 commands still to apply"),
+        (
+            [LEADER, member("b"), member("c", applied_index=100)],
+            "ill",
+            "4,900 committed entries left to apply",
+        ),
         (
             [LEADER | {"clock_ahead": 0.0}, member("b", clock_ahead=0.9), member("c", clock_ahead=-7300.0)],
             "ill",
-            "the clock of c is 2 hours behind the others'",
+            "the clock of c is 2 hours behind the other members'",
         ),
         (
             [LEADER | {"clock_ahead": 0.0}, member("b", clock_ahead=90.0), member("c", clock_ahead=90.3)],
             "ill",
-            "the clock of a is 90 seconds behind the others'",
+            "the clock of a is 90 seconds behind the other members'",
         ),
         ([LEADER, member("b", problems=["the disk is full"])], "ill", "b: the disk is full"),
         (
             [member("b", leader=None), member("c", False), member("d", False)],
             "down",
-            "1 of 3 voters answers b",
+            "1 of 3 voters is reachable from b",
         ),
-        ([member("b"), member("c"), member("a", False)], "down", "a led and does not answer"),
-        ([member("b", leader=None), member("c", leader=None)], "down", "Nobody leads"),
-        ([member("b", leader=None), member("c", None)], "down", "Nobody leads"),
-        ([LEADER, member("b", role="leader", term=3), member("c")], "well", "b leads"),
-        ([member("b", leader="go"), member("go", None), member("c", None)], "well", "go leads"),
-        ([LEADER, member("go", None), member("c", None)], "well", "a leads"),
-        ([], "down", "belongs to no cluster"),
+        ([member("b"), member("c"), member("a", False)], "down", "The leader a is unreachable"),
+        ([member("b", leader=None), member("c", leader=None)], "down", "No leader"),
+        ([member("b", leader=None), member("c", None)], "down", "No leader"),
+        ([LEADER, member("b", role="leader", term=3), member("c")], "well", "b is the leader"),
+        ([member("b", leader="go"), member("go", None), member("c", None)], "well", "go is the leader"),
+        ([LEADER, member("go", None), member("c", None)], "well", "a is the leader"),
+        ([], "down", "is not part of a cluster"),
     ],
 )
 def test_the_verdict_in_plain_words(members, state, words):
@@ -285,13 +291,20 @@ def test_who_is_there_and_slow_is_not_called_missing_as_well():
         "problems": ["c at c:7000 is missing for 9 s: no answer", "b at b:7000 is missing for 9 s: refused"]
     }
     wrong = judge("a", [LEADER | said, member("b", False), member("c", write=9.5)], []).wrong
-    assert [text[:10] for text in wrong] == ["a: b at b:", "c is there"]
+    assert [text[:10] for text in wrong] == ["a: b at b:", "c is reach"]
+
+
+def test_an_unreachable_member_is_recognized_by_the_field_whatever_the_text():
+    unreachable = {"b": "b gone for 9 s", "c": "c gone for 9 s"}
+    leader = LEADER | {"problems": ["b gone for 8 s", "c gone for 8 s"], "unreachable": unreachable}
+    wrong = judge("a", [leader, member("b", False), member("c", write=9.5)], []).wrong
+    assert [text[:14] for text in wrong] == ["a: b gone for ", "c is reachable"]
 
 
 def test_an_address_that_only_its_own_machine_can_call_is_named():
     alone = {**member("b"), "address": "127.0.0.1:7000"}
     (text,) = judge("a", [LEADER, alone, member("c")], []).wrong
-    assert "b at 127.0.0.1:7000 can be called on its own machine only" in text
+    assert "b (127.0.0.1:7000) has a loopback address" in text
     assert "`pyraft members move b HOST:PORT`" in text
     assert not judge(
         "b", [{**one, "address": f"localhost:{7000 + i}"} for i, one in enumerate((LEADER, alone))], []
@@ -318,8 +331,8 @@ def test_what_several_members_say_is_said_once():
 
 def test_the_page_asks_for_a_token_and_needs_no_mouse(guarded, browser):
     browser.open(f"http://{guarded.clients}/")
-    browser.wait_for("asks for a token")
-    for token, answer in (("wrong", "does not know that token"), ("secret", "n1 leads")):
+    browser.wait_for("requires a token")
+    for token, answer in (("wrong", "does not recognize the token"), ("secret", "n1 is the leader")):
         browser.type(token)
         browser.press("Enter", 13)
         browser.wait_for(answer)
@@ -361,15 +374,15 @@ def test_a_browser_shows_a_slow_follower_until_it_has_caught_up(servers, browser
     slow = next(one for one in servers if one is not leader)
     id = slow.raft.status().id
     browser.open(f"http://{leader.clients}/")
-    browser.wait_for("all 3 members are well")
+    browser.wait_for("all 3 members are healthy")
 
     with slow_disk(slow, monkeypatch):
         futures = [leader.raft.apply(commands.add("n")) for _ in range(1200)]
         futures[-1].result(PATIENCE)  # the other two are a majority
-        browser.wait_for(f"{id} lacks the latest 1,2")
-        browser.wait_for("entries: its disk is slow, and has taken")
+        browser.wait_for(f"{id} is 1,2")
+        browser.wait_for("behind: its disk is slow (the latest write took")
 
-    browser.wait_for("all 3 members are well")
+    browser.wait_for("all 3 members are healthy")
     assert "behind" not in browser.text()
 
 
@@ -379,7 +392,7 @@ def test_a_browser_shows_texts_as_texts_and_an_election_as_it_happens(servers, b
     browser.complaints.clear()
     browser.set_width(360, is_dark=True)
     browser.open(f"http://{server.clients}/")
-    browser.wait_for("all 3 members are well")
+    browser.wait_for("all 3 members are healthy")
     assert EVIL in browser.text()
     assert browser.look("document.querySelectorAll('img').length") == 0
     assert browser.look("document.documentElement.scrollWidth") <= 360
@@ -397,10 +410,10 @@ def test_a_browser_shows_texts_as_texts_and_an_election_as_it_happens(servers, b
     assert not browser.complaints
 
     leader.stop()
-    browser.wait_for("1 member of 3 does not answer")
+    browser.wait_for("1 of 3 members is unreachable")
     (wrong,) = ask(server, "GET", "/v1/status").json["wrong"]
-    assert f"{leader.raft.status().id} at " in wrong
+    assert f"{leader.raft.status().id} (" in wrong
     third.stop()
-    browser.wait_for("No majority")
+    browser.wait_for("No quorum")
     server.stop()
-    browser.wait_for("has told nothing since")
+    browser.wait_for("No update from")

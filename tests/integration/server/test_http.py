@@ -220,7 +220,7 @@ def test_letters_of_any_alphabet_may_stand_in_an_address_as_curl_sends_them(serv
 
 
 def test_a_blank_in_an_address_is_called_one(server):
-    assert b'write %20"}' in raw(server, b"GET /v1/keys/a b HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    assert b'encode it as %20"}' in raw(server, b"GET /v1/keys/a b HTTP/1.1\r\nHost: localhost\r\n\r\n")
 
 
 def test_what_is_no_http_and_what_never_ends_is_refused(server):

@@ -12,7 +12,7 @@ from pyraft import ConfigError, NotAppliedError, RaftShutdownError
 from pyraft.errors import NotDeliveredError
 from pyraft.futures import RaftFuture
 from pyraft.runtime.threads import ThreadRuntime
-from pyraft.server import Guard, Rights, Server
+from pyraft.server import AccessList, Authorizer, Guard, Rights, Server
 from pyraft.server.gateway.membership import TakingIn
 from pyraft.server.http.messages import Request
 from tests.support.certificates import make_tls
@@ -67,7 +67,7 @@ def test_a_directory_of_another_cluster_is_named_to_who_wants_to_join(tmp_path, 
             config=config(1.0),
         )
         with again:
-            eventually(lambda: "of a cluster that has no 'n2'" in caplog.text, "it says so")
+            eventually(lambda: "of a cluster that does not include 'n2'" in caplog.text, "it says so")
 
 
 def test_an_id_that_was_typed_twice_takes_nobodys_place(tmp_path):
@@ -79,7 +79,7 @@ def test_an_id_that_was_typed_twice_takes_nobodys_place(tmp_path):
             before = second.raft.get_configuration().configuration
             for id in ("n2", "n1"):
                 with member(tmp_path / "third", id, first.clients, third_at) as third:
-                    said = f"{id!r} is a member, and runs at {before.find(id).address!r}"
+                    said = f"{id!r} is already a member and is running at {before.find(id).address!r}"
                     eventually(lambda said=said, third=third: said in str(third._not_joined), "it says so")
             assert first.raft.get_configuration().configuration == before
 
@@ -102,7 +102,7 @@ def test_a_line_that_was_copied_takes_nobody_out(tmp_path, is_leader):
             join=next(one.clients for one in servers if one is not first),
             config=config(1.0),
         ) as copy:
-            eventually(lambda: "was its line copied?" in str(copy._not_joined), "it says so")
+            eventually(lambda: "If its command line was copied" in str(copy._not_joined), "it says so")
         assert first.raft.get_configuration().index == before.index
         assert first.raft.state.name != "SHUTDOWN"
 
@@ -139,8 +139,8 @@ def test_who_joins_under_a_name_that_the_server_does_not_know_hears_so(tmp_path,
     with running(tmp_path, 1) as (first,):
         name = first.clients.replace("127.0.0.1", "127.1")  # the system knows it
         with member(tmp_path, "n2", name, own) as second:
-            eventually(lambda: "taken in yet" in str(second._not_joined), "it says so")
-            assert f"this is not '{name}'" in second._not_joined
+            eventually(lambda: "failed to join" in str(second._not_joined), "it says so")
+            assert f"unknown host '{name}'" in second._not_joined
     assert "Invalid HTTP" not in caplog.text
 
 
@@ -148,8 +148,8 @@ def test_who_joins_at_a_port_that_wants_a_token_hears_of_the_one_that_does_not(t
     (own,) = free_ports(1)
     with running(tmp_path, 1, rights=rights(("ann", "admin"))) as (first,):
         with member(tmp_path, "n2", first.clients, own) as second:
-            eventually(lambda: "taken in yet" in str(second._not_joined), "it says so")
-            assert "name its port for members" in second._not_joined
+            eventually(lambda: "failed to join" in str(second._not_joined), "it says so")
+            assert "join through its member port" in second._not_joined
         with member(tmp_path, "n2", first.raft.status().address, own) as second:
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
 
@@ -161,7 +161,7 @@ def test_a_container_that_comes_back_under_another_name_hears_whose_place_it_has
         with member(tmp_path, "4f2a", where, own) as second:
             eventually(lambda: second.raft.status().configuration.is_voter("4f2a"), "it votes")
         with member(tmp_path / "new", "c0ffee", where, own) as renamed:
-            eventually(lambda: "start it as '4f2a' again" in str(renamed._not_joined), "it says so")
+            eventually(lambda: "restart it with the id '4f2a'" in str(renamed._not_joined), "it says so")
             assert "call remove_server('4f2a') first" in str(renamed._not_joined)
 
 
@@ -170,13 +170,13 @@ def test_who_asks_a_program_that_is_no_server_for_clients_goes_on_asking(tmp_pat
         first.raft.answer_with(lambda question: b"5")
         (own,) = free_ports(1)
         with member(tmp_path, "n2", first.raft.status().address, own) as second:
-            eventually(lambda: "answers something else" in str(second._not_joined), "it says so")
+            eventually(lambda: "sent an unexpected response" in str(second._not_joined), "it says so")
             first.raft.answer_with(first._app.gateway._answer)
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
 
 
 def test_nobody_joins_itself(tmp_path):
-    with pytest.raises(ConfigError, match="is this server itself"):
+    with pytest.raises(ConfigError, match="is this server's own address"):
         member(tmp_path, "n1", "127.0.0.1:7000", 7000)
 
 
@@ -197,16 +197,18 @@ def test_who_waits_to_be_taken_in_says_for_whom_and_why(tmp_path):
         def wrong():
             return " ".join(ask(server, "GET", "/v1/status").json["wrong"])
 
-        eventually(lambda: f"n2: it is not taken in yet by 127.0.0.1:{nobody}: " in wrong(), "it says so")
+        eventually(
+            lambda: f"n2: failed to join the cluster through 127.0.0.1:{nobody}: " in wrong(), "it says so"
+        )
         assert "bootstrap" not in wrong()
         for method, start in (
-            ("PUT", "no leader took it in time, and nothing was"),
-            ("GET", "n2 cannot serve"),
+            ("PUT", "no leader accepted the request in time, and nothing was"),
+            ("GET", "read timed out on n2"),
         ):
             answer = ask(server, method, "/v1/keys/a?timeout=0.1", b"1")
             assert answer.status == 503
             assert answer.json["error"].startswith(start)
-            assert "this server has no cluster configuration: --members begins one" in answer.json["error"]
+            assert "this server has no cluster configuration: use --members to create" in answer.json["error"]
 
 
 def test_members_are_changed_from_any_member(tmp_path):
@@ -225,20 +227,24 @@ def test_members_are_changed_from_any_member(tmp_path):
         eventually(lambda: follower.raft.status().configuration.is_voter(id), "it votes again")
 
 
+def test_the_released_names_are_aliases():
+    assert (Guard, Rights) == (Authorizer, AccessList)
+
+
 def test_a_port_for_the_network_needs_a_guard(tmp_path):
     for clients in ("0.0.0.0:0", "10.0.0.1:7100", ":7100"):
-        with pytest.raises(ConfigError, match="everybody on the network"):
+        with pytest.raises(ConfigError, match="anyone on the network"):
             Server(tmp_path, id="n1", clients=clients)
 
 
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"insecure": "false"}, "neither True nor False"),
-        ({"rights": "tokens"}, r"use Rights\.load"),
+        ({"insecure": "false"}, "must be True or False"),
+        ({"rights": "tokens"}, r"use AccessList\.load"),
         ({"tls": "cert.pem"}, r"use Tls\.from_files"),
-        ({"hosts": 7100}, "names of this server"),
-        ({"hosts": [None]}, "names of this server"),
+        ({"hosts": 7100}, "list of host names"),
+        ({"hosts": [None]}, "list of host names"),
     ],
 )
 def test_what_is_no_answer_to_who_may_come_in_is_refused(tmp_path, options, text):
@@ -278,7 +284,7 @@ def test_tokens_give_rights(tmp_path):
 
         assert statuses() == statuses(Authorization="Bearer eve") == [401] * 3
         assert (
-            "does not know that token"
+            "does not recognize the token"
             in ask(server, "GET", "/v1/keys", Authorization="Bearer eve").json["error"]
         )
         assert statuses(Authorization="Bearer ann") == [200, 403, 403]
@@ -301,7 +307,7 @@ def test_nobody_comes_in_without_a_token_though_its_variable_was_not_set(tmp_pat
         for header in ("Bearer", "Bearer ", "bearer  "):
             answer = ask(server, "GET", "/v1/keys", Authorization=header)
             assert answer.status == 401
-            assert "the token is empty: is a variable not set?" in answer.json["error"]
+            assert "the token is empty; check that the variable" in answer.json["error"]
 
 
 @pytest.mark.parametrize("tokens", ["ann", [("ann", "read")], [("ann", "read", b"secret")]])
@@ -321,15 +327,15 @@ def test_a_token_file_is_read_or_says_what_is_wrong(tmp_path):
         file.write_text(f"ann write {digest}\r\n", encoding=encoding)
         assert Rights.load(file).mark == Rights([("ann", "write", digest)]).mark
     for text, why in {
-        "": "nobody could come in",
+        "": "no client could authenticate",
         "ann read": "line 1",
-        f"ann all {digest}": "read, write and admin",
+        f"ann all {digest}": "read, write or admin",
         "ann read secret": "64 hex digits",
     }.items():
         file.write_text(text)
         with pytest.raises(ConfigError, match=why):
             Rights.load(file)
-    with pytest.raises(ConfigError, match="cannot be read"):
+    with pytest.raises(ConfigError, match="failed to read the token file"):
         Rights.load(tmp_path / "nothing")
 
 

@@ -13,7 +13,8 @@ from prometheus_client.parser import text_string_to_metric_families as parsed
 
 from pyraft.metrics import HISTOGRAM, METRICS, STATUS_METRICS, collector, quantile
 from pyraft.runtime.threads import ThreadRuntime
-from pyraft.server.http.metrics import SERVER_METRICS, Requests
+from pyraft.server.gateway.counters import Requests
+from pyraft.server.http.metrics import SERVER_METRICS
 from pyraft.store import commands
 from pyraft.store.codec import pack, unpack
 from tests.support.clusters import PATIENCE, eventually

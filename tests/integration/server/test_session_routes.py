@@ -116,7 +116,7 @@ def test_many_reads_at_once(server):
     answer = ask(server, "POST", "/v1/read", pack([1, 0.0, 0, [["get", 5], ["get", f"{name}/2"]]]))
     _, _, (bad, good) = unpack(answer.body)
     assert read_answer(good) == [b"2", three]
-    with pytest.raises(Exception, match="no read that this member knows"):
+    with pytest.raises(Exception, match="does not recognize the read"):
         read_answer(bad)
 
 

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import ast
+import re
 import subprocess
+from functools import cache
+from pathlib import Path
 
 import pytest
 
-from pyraft._advice import in_commands, shell_word
+import pyraft
+from pyraft._advice import ADVICE, in_commands, shell_word
 from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.core.rules.bootstrap import Standing, text_for_outsider
-from pyraft.core.state.problems import contradictions
+from pyraft.core.rules.membership import Change, MembershipChange
+from pyraft.core.state.problems import contradictions, in_plain_words
 from tests.support.nodes import server
 
 KNOWN = Configuration.of_voters({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
@@ -26,7 +32,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
                 "`pyraft recover` gives",
                 "--members differs from the stored configuration",
                 "`pyraft members add n4 e:1`",
-                "use `pyraft members remove`",
+                "call `pyraft members remove`",
             ],
         ),
         (contradictions("w", "x:1", OLD, None), ["`pyraft members move w x:1`"]),
@@ -36,7 +42,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
         ),
         (
             server(configuration=Configuration()).problems.tell(),
-            ["--members begins one", "--join enters one"],
+            ["--members to create a cluster", "--join to join an existing one"],
         ),
         (
             server(configuration=Configuration.of_voters({"s1": "old:1"})).problems.tell(),
@@ -46,7 +52,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
             server(configuration=Configuration.of_voters({"s2": "s2:1"})).problems.tell(),
             [
                 "(s2): if it was removed intentionally, shut it down permanently; "
-                "otherwise `pyraft members add s1 s1`"
+                "otherwise call `pyraft members add s1 s1`"
             ],
         ),
         (["it began with {'n1': 'a:1', '$(id)': 'b:1'}"], ["with 'n1=a:1,$(id)=b:1'"]),
@@ -79,3 +85,52 @@ def test_a_shell_reads_the_word_that_was_meant(text):
     assert word.isprintable()
     read = subprocess.run(["bash", "-c", f"printf %s {word}"], check=True, capture_output=True).stdout
     assert read == text.encode("utf-8", "surrogateescape")
+
+
+def string_literals(node):
+    """Yield the strings in a syntax tree, without docstrings. Each ``{value!r}`` becomes ``'x'``."""
+    match node:
+        case ast.Expr(value=ast.Constant()):
+            return
+        case ast.Constant(value=str(text)):
+            yield text
+        case ast.JoinedStr(values=parts):
+            yield "".join(
+                part.value
+                if isinstance(part, ast.Constant)
+                else "'x'"
+                if part.conversion == ord("r")
+                else "x"
+                for part in parts
+            )
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from string_literals(child)
+
+
+@cache
+def real_messages():
+    """Return the sentences in the library's source, and the messages that it assembles from parts."""
+    package = Path(pyraft.__file__).parent
+    files = [*package.glob("core/**/*.py"), *package.glob("server/**/*.py"), package / "_open.py"]
+    literals = [text for file in files for text in string_literals(ast.parse(file.read_text("utf-8")))]
+    return [
+        *(text for text in literals if " " in text),
+        *contradictions("w", "x:1", OLD, None),
+        *server(configuration=Configuration()).problems.tell(),
+        text_for_outsider("n4", "d:1", KNOWN, {"n2": Standing(2, 5, KNOWN)}),
+        in_plain_words("WRONG_VERSION_NUMBER", "n1", "a:1"),
+        str(MembershipChange(Change.DEMOTE_VOTER, "n1")),
+        str(MembershipChange(Change.ADD_NONVOTER, "n1", "a:1")),
+    ]
+
+
+@pytest.mark.parametrize("index", range(len(ADVICE)), ids=[pattern[:30] for pattern, _ in ADVICE])
+def test_every_entry_matches_a_real_message(index):
+    # Remove what the entries with a higher precedence match.
+    earlier = "|".join(pattern for pattern, _ in ADVICE[:index]) or "$^"
+    assert any(re.search(ADVICE[index][0], re.sub(earlier, "", text)) for text in real_messages())
+
+
+def test_an_id_that_looks_like_a_call_is_not_translated():
+    assert in_commands("remove_server('recover_cluster')") == "`pyraft members remove recover_cluster`"
