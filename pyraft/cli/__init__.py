@@ -1,6 +1,7 @@
-"""The command ``pyraft``: servers, keys and members from a shell.
+"""The ``pyraft`` command, which runs servers and manages keys and members from a shell.
 
-Standard library only, so that it works on a bad day; ``serve`` and ``dev`` need the extra ``server``.
+The commands that talk to a cluster need no optional dependencies, so they work on any machine during an
+incident. ``serve`` and ``dev`` need the ``server`` extra.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``backup`` and ``restore``: the state of a running cluster, to one file and back."""
+"""The ``backup`` and ``restore`` commands, which copy a running cluster's state to a file and back."""
 
 from __future__ import annotations
 
@@ -17,13 +17,15 @@ from .exit_codes import DAMAGED, DONE, NOT_APPLIED, USAGE, End
 from .output import Progress, confirm, printable, say, say_json, size_of
 
 _SILENCE_SECONDS = 600.0
-"""A state of many gigabytes takes a while to write, and to read."""
+"""A server may need minutes to write or load a state of many gigabytes."""
 _CODES = CODES | {307: NOT_APPLIED, 404: USAGE, 422: DAMAGED}
-"""Of a restore: another one leads; the server is too old; the backup is damaged."""
+"""The exit codes of a restore. 307: the leader has changed; 404: the server is too old; 422: the backup is
+corrupt.
+"""
 
 
 def backup(options: Namespace) -> int:
-    """Write the file, whole and checked or not at all."""
+    """Download a backup. The file appears only once it is complete and verified."""
     _check_target(options.file)
     path = f"/v1/backup?{urlencode({'max_age': options.max_age, 'timeout': options.timeout})}"
     with (
@@ -40,25 +42,25 @@ def backup(options: Namespace) -> int:
     if options.json:
         say_json({"file": options.file, "index": meta.index, "term": meta.term, "bytes": meta.size})
     else:
-        say(f"{printable(options.file)}: {_described(meta)}; checked, and on the disk")
+        say(f"{printable(options.file)}: {_described(meta)}; verified and synced to disk")
     return DONE
 
 
 def _check_target(path: str) -> None:
-    """Before a server is asked for what may be gigabytes."""
+    """Validate the destination before requesting a download that may be gigabytes long."""
     if path == "-" or (os.path.exists(path) and not os.path.isfile(path)):
         raise End(
             USAGE,
-            f"a backup goes into a file, which has its name once it is whole, and {printable(path)!r} is none: name "
-            f"one, and copy or compress it then",
+            f"{printable(path)!r} is not a regular file, which a backup needs because it is renamed into "
+            "place once complete. Write to a file, then copy or compress it",
         )
     folder = os.path.dirname(os.path.abspath(path))
     if not os.path.isdir(folder):
-        raise End(USAGE, f"there is no directory {printable(folder)!r} for the backup: make it first")
+        raise End(USAGE, f"directory {printable(folder)!r} does not exist; create it first")
 
 
 def restore(options: Namespace) -> int:
-    """Replace the state of the whole cluster."""
+    """Replace the state of the entire cluster with a backup."""
     meta = _check(options.file)
     servers = Cluster(options)
     cluster, place = servers.leader()
@@ -67,10 +69,11 @@ def restore(options: Namespace) -> int:
     last = max(one.get("commit_index", 0) for one in cluster["members"])
     confirm(
         options,
-        f"{printable(options.file)} is whole: {_described(meta)}.\nIt replaces everything that the cluster of "
-        f"{printable(', '.join(members))} holds now, after {last} entries. These members stay. The only way "
-        f"back is a backup that you take first.{_versions_differ(cluster['members'])}",
-        "Replace it?",
+        f"{printable(options.file)} is intact: {_described(meta)}.\nThe restore replaces all data in the "
+        f"cluster of {printable(', '.join(members))}, which has committed {last} entries. The membership "
+        "does not change. To be able to undo the restore, take a backup "
+        f"first.{_versions_differ(cluster['members'])}",
+        "Replace the data?",
     )
     size = os.path.getsize(options.file)
     with open(options.file, "rb") as file, Progress("restore", size) as progress:
@@ -80,28 +83,31 @@ def restore(options: Namespace) -> int:
     if options.json:
         say_json({"file": options.file, "index": meta.index, "bytes": meta.size, "leader": id})
     else:
-        say("done: a majority has it, and the others get it")
+        say("done: a quorum has the restored state, and the remaining members will catch up")
     return DONE
 
 
 def check_file(options: Namespace) -> int:
-    """``check`` for a backup; no server is asked."""
+    """Run ``check`` on a backup file, without contacting a server."""
     meta = _check(options.directory)
     if options.json:
         say_json({"index": meta.index, "term": meta.term, "bytes": meta.size, "damage": []})
     else:
-        say(f"{printable(options.directory)} is whole: {_described(meta)}")
+        say(f"{printable(options.directory)} is intact: {_described(meta)}")
     return DONE
 
 
 def _versions_differ(members: list[dict[str, Any]]) -> str:
-    """A warning in the middle of an upgrade: the leader alone tries whether it can read the backup."""
+    """Return a warning if an upgrade is in progress, because only the leader checks that it can read the
+    backup.
+    """
     versions = sorted({str(one["version"]) for one in members if one.get("version")})
     if len(versions) < 2:
         return ""
     return (
-        f"\nThe members run different versions ({printable(', '.join(versions))}): one that is too old for this backup "
-        f"stops, and needs the new version to start again. It is better to finish the upgrade first."
+        f"\nThe members run different versions ({printable(', '.join(versions))}). A member that is too old "
+        "for this backup will stop, and must be upgraded before it can restart. Consider finishing the "
+        "upgrade first."
     )
 
 
@@ -114,14 +120,14 @@ def _check(path: str) -> SnapshotMeta:
     except IsADirectoryError as error:
         raise End(
             USAGE,
-            f"{printable(path)} is a directory, and a backup is the file that `pyraft backup` has written. "
-            f"A server's own directory is none: start that server with it, also alone after `pyraft recover`, and take "
-            f"one there",
+            f"{printable(path)} is a directory, but a backup is a file written by `pyraft backup`. To back "
+            "up a server's data directory, start that server (after `pyraft recover` if it must run alone) "
+            "and run `pyraft backup` against it",
         ) from error
     except OSError as error:
-        raise End(USAGE, f"{printable(path)} cannot be read: {error.strerror}") from error
+        raise End(USAGE, f"failed to read {printable(path)}: {error.strerror}") from error
 
 
 def _described(meta: SnapshotMeta) -> str:
     members = printable(members_text(meta.configuration))
-    return f"the state after entry {meta.index}, {size_of(meta.size)}, of the cluster of {members}"
+    return f"the state after entry {meta.index}, {size_of(meta.size)}, from the cluster of {members}"

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 DEFAULT_SERVERS = "127.0.0.1:7100,127.0.0.1:7101,127.0.0.1:7102"
-"""Where ``pyraft dev`` listens."""
+"""The client addresses of ``pyraft dev``."""
 
 DEFAULT_SECONDS = 10.0
 
@@ -50,35 +50,37 @@ _GRACE_SECONDS = 2.0
 _WATCH_SILENCE_SECONDS = 15.0
 """A server sends a keepalive every 5 seconds."""
 _MARKS = ("run", "pid", "clients")
-"""What tells two members with one id apart; older ones do not say the first."""
+"""The status fields that distinguish two members with the same id. Older servers do not report ``run``."""
 
 CODES = {
     **dict.fromkeys((404, 409, 410, 412), NO),
     **dict.fromkeys((408, 429, 503, 507), NOT_APPLIED),
-    501: USAGE,  # the cluster has a state machine without keys, locks and queues
+    501: USAGE,  # The cluster runs a custom state machine without keys, locks or queues.
 }
-"""By status."""
+"""The exit code for each HTTP status."""
 _NAMED = ("/v1/keys/", "/v1/members/")
-"""Below these a 404 is an answer; elsewhere the server does not know the request."""
+"""Under these paths, 404 means that the key or member does not exist. Elsewhere it means an unknown route."""
 
 
 def code_of(status: int, codes: Mapping[int, int] = CODES) -> int:
-    """How the command ends; what proxies make up, as 524, says nothing of what was done."""
+    """Return the exit code for an HTTP status. An unlisted 5xx, such as a proxy's 524, leaves the outcome
+    unknown.
+    """
     return codes.get(status, UNKNOWN if status >= 500 else USAGE)
 
 
 class Cluster:
-    """The servers that ``--servers`` names.
+    """The servers listed in ``--servers``.
 
-    Requests have no session, so a write is repeated only if it provably was not applied: it was never sent, or a
-    server rejected it. Any other failure of a write exits with UNKNOWN.
+    Requests have no session, so a write is retried only if it provably was not applied: it was never sent, or
+    a server rejected it. Any other failure of a write exits with UNKNOWN.
     """
 
     def __init__(self, options: Namespace) -> None:
         """Read ``--servers``, ``--timeout``, ``--token`` and the TLS options.
 
         Raises:
-            End: An option is invalid.
+            ExitError: An option is invalid.
         """
         self._runtime = ThreadRuntime()
         try:
@@ -90,7 +92,10 @@ class Cluster:
         self._timeout: float = options.timeout or DEFAULT_SECONDS
         self._hint = ""
         if options.servers == DEFAULT_SERVERS:
-            self._hint = ". These are the servers of `pyraft dev`: start it, or name others with --servers"
+            self._hint = (
+                ". These are the default addresses of `pyraft dev`; start it, or specify other servers "
+                "with --servers"
+            )
         context, connect_seconds = tls_contexts(options), min(self._timeout, CONNECT_SECONDS)
         self._new_wire = partial(HttpWire, self._runtime, token_of(options), context, connect_seconds)
 
@@ -105,10 +110,10 @@ class Cluster:
         """Send a request, with failover, and return the successful response.
 
         Args:
-            patience: Seconds that a reachable server may take, if that is more than ``--timeout`` leaves.
+            min_timeout: Seconds that a reachable server may take, even if less of ``--timeout`` remains.
 
         Raises:
-            End: The request was rejected, timed out, or has an unknown outcome.
+            ExitError: The request was rejected, timed out, or has an unknown outcome.
         """
         is_write = method != "GET"
 
@@ -121,7 +126,7 @@ class Cluster:
                 self._check_origin(place, reply, returns_number="?add=" in path)
             elif reply.status == 200 and _is_page(reply):  # Treat it like a server that denies access.
                 raise Refused(
-                    Reply(421, {}, b"it answers with a page: is it a server of pyraft's? See --servers")
+                    Reply(421, {}, b"received an HTML page; check that --servers lists pyraft servers")
                 )
             if reply.status >= 300:
                 raise Refused(reply)
@@ -130,7 +135,7 @@ class Cluster:
         return self._with_failover(path, attempt, can_repeat=not is_write)
 
     def get_json(self, path: str) -> Any:
-        """GET ``path`` like ``ask``, and return the decoded body."""
+        """GET ``path`` with failover, and return the decoded body."""
         return json.loads(self.ask("GET", path).body)
 
     def _send(self, place: Place, question: Question, seconds: float) -> Reply:
@@ -159,7 +164,7 @@ class Cluster:
             except TransportError as error:
                 code, trouble = NOT_APPLIED, _explain(error)
                 if not can_repeat and not isinstance(error, NotDeliveredError):
-                    raise End(UNKNOWN, f"{trouble}. It may have been done") from error
+                    raise End(UNKNOWN, f"{trouble}. The request may have been applied") from error
                 self._retry.record_unreachable(place)
             else:
                 self._retry.record_success()
@@ -190,14 +195,15 @@ class Cluster:
         if not is_genuine:
             raise End(
                 UNKNOWN,
-                f"{place} returned status {reply.status}, possibly from a proxy: {reason_of(reply)}. It may have been "
-                f"done",
+                f"{place} returned status {reply.status}, possibly from a proxy: {reason_of(reply)}. The "
+                "request may have been applied",
             )
 
     def _is_from_old_server(self, place: Place, reply: Reply) -> bool:
-        """Return whether ``reply`` is a definite rejection by a server that predates receipts.
+        """Return whether ``response`` is a definite rejection by a server that predates receipts.
 
-        Proxies return the retryable statuses when they lose a response, so these never count without a receipt.
+        Proxies return the retryable statuses when they lose a response, so these never count without a
+        receipt.
         """
         if is_for_another(reply) or not {"error"} <= reply.details.keys() <= {"error", "found", "leader"}:
             return False
@@ -211,10 +217,10 @@ class Cluster:
 
     @contextmanager
     def download(self, path: str, silence: float) -> Iterator[HTTPResponse]:
-        """Yield the first successful response, to be read in pieces at most ``silence`` seconds apart.
+        """Yield the first successful response, to be read in chunks at most ``idle_timeout`` seconds apart.
 
         Raises:
-            End: No server sent one in time, or it was cut off.
+            ExitError: No server responded in time, or the response was cut off.
         """
         try:
             with ExitStack() as stack:
@@ -232,7 +238,7 @@ class Cluster:
         """Send ``size`` bytes of ``body`` to one server, once, and return its response or rejection.
 
         Raises:
-            End: The server is unreachable, or the outcome is unknown.
+            ExitError: The server is unreachable, or the outcome is unknown.
         """
         try:
             reply = self._new_wire().upload(place, path, body, size, silence)
@@ -241,15 +247,20 @@ class Cluster:
         except NotDeliveredError as error:
             raise End(NOT_APPLIED, f"{_explain(error)}. Nothing was changed") from error
         except TransportError as error:
-            raise End(UNKNOWN, f"{_explain(error)}. It may have been done, or may still be") from error
+            raise End(
+                UNKNOWN, f"{_explain(error)}. The request may have been applied, or may still be"
+            ) from error
         self._check_origin(place, reply)
         return reply
 
     def leader(self) -> tuple[dict[str, Any], Place]:
-        """What /v1/status has, and where the leader is reached: as it was named to us, or else as it says itself.
+        """Return the cluster's status and the leader's endpoint.
+
+        An address from ``--servers`` is preferred over the one that the leader advertises.
 
         Raises:
-            End: nobody leads, or it cannot be reached.
+            ExitError: There is no leader, the leader is unreachable, or the servers belong to different
+                clusters.
         """
         deadline = time.monotonic() + self._timeout
         while True:
@@ -257,8 +268,10 @@ class Cluster:
             about = next((one for one in found["members"] if one["id"] == found["leader"]), None)
             if about is not None:
                 break
-            if time.monotonic() + _PAUSE >= deadline:  # an election takes less
-                raise End(NOT_APPLIED, f"{found.get('headline', 'nobody leads')}: see pyraft status")
+            if time.monotonic() + _PAUSE >= deadline:  # An election normally finishes within the timeout.
+                raise End(
+                    NOT_APPLIED, f"{found.get('headline', 'the cluster has no leader')}; see `pyraft status`"
+                )
             time.sleep(_PAUSE)
         leads_at = None
         for place in self._servers.all:
@@ -274,21 +287,21 @@ class Cluster:
         except (ConfigError, TransportError) as error:
             raise End(
                 NOT_APPLIED,
-                f"{about['id']} leads, and cannot be reached: {_explain(error)}. Name it in --servers",
+                f"leader {about['id']} is unreachable: {_explain(error)}. Add its address to --servers",
             ) from error
-        # Behind a tunnel, or in a container, that may be a server of this machine's own.
+        # Through a tunnel or from a container, the advertised address may lead to an unrelated local server.
         there = self._who_is_at(place)
         if there is None or there["id"] != about["id"]:
             raise End(
                 NOT_APPLIED,
-                f"{about['id']} leads, and somebody else answers at {place}, where it says it is reached. "
-                f"Name it in --servers. Nothing was changed",
+                f"leader {about['id']} advertises {place}, but a different server responds there. Add the "
+                "leader's address to --servers. Nothing was changed",
             )
         _check_of(found, place, there)
         return found, place
 
     def _who_is_at(self, place: Place) -> dict[str, Any] | None:
-        """What the member there says of itself; None if nobody does."""
+        """Return the status of the member at ``endpoint``, or None if no member responds there."""
         with suppress(TransportError):
             told = self._send(
                 place, Question("GET", "/v1/status?alone"), CONNECT_SECONDS + _GRACE_SECONDS
@@ -298,7 +311,10 @@ class Cluster:
         return None
 
     def follow(self, path: str) -> Iterator[dict[str, Any]]:
-        """The events of a watch, for ever; another server goes on where one stopped, and its first one "begins"."""
+        """Yield the events of a watch indefinitely, resuming on another server after a failure.
+
+        The first event of each connection has ``begins`` set.
+        """
         wire, cursor, trouble = self._new_wire(), "", ""
         failures, was_let_in, is_reported = 0, False, False
         while True:
@@ -310,43 +326,48 @@ class Cluster:
                     self._retry.record_success()
                     cursor, failures, was_let_in, is_reported = id or cursor, 0, True, False
                     yield data | {"begins": number == 0}
-                trouble = f"{place} gave no answer: it stops, or hears nothing of its cluster"
+                trouble = (
+                    f"{place} closed the stream: it is shutting down or has lost contact with its cluster"
+                )
             except Refused as refused:
                 self._exit_if_final(place, path, refused.reply)
                 if not refused.reply.is_closed_to_us:
                     trouble, was_let_in = f"{place}: {reason_of(refused.reply)}", True
             except TransportError as error:
                 trouble = _explain(error)
-                if not was_let_in:  # Otherwise it may be restarting, and know a token that the others lack.
+                # After an earlier success, this server may be restarting and accept a token that the others
+                # do not know.
+                if not was_let_in:
                     self._retry.record_unreachable(place)
             failures += 1
             if trouble and not is_reported and failures >= len(self._servers.all):
                 is_reported = True
-                tell(f"pyraft: {printable(trouble)}. It is tried again until Ctrl-C", sys.stderr)
+                tell(f"pyraft: {printable(trouble)}. Retrying until interrupted with Ctrl-C", sys.stderr)
             self._retry.rotate(_PAUSE)
 
 
 def _check_of(cluster: dict[str, Any], place: Place, there: dict[str, Any]) -> None:
-    """See that the member at ``place`` belongs to ``cluster``: many clusters have an n1.
+    """Verify that the member at ``endpoint`` belongs to ``cluster``. Ids such as n1 are not unique across
+    clusters.
 
     Raises:
-        End: it belongs to another one.
+        ExitError: The member belongs to another cluster.
     """
     member = next((one for one in cluster["members"] if one["id"] == there["id"]), None)
     if member is None:
-        is_other = bool(there.get("leader"))  # a member that was removed hears of none
+        is_other = bool(there.get("leader"))  # A removed member of this cluster would know no leader.
     else:
         is_other = any(there[mark] != member[mark] for mark in _MARKS if mark in there and mark in member)
     if is_other:
         raise End(
             USAGE,
-            f"{there['id']} at {place} belongs to another cluster than {cluster['asked']}, which was asked first: name "
-            f"members of one cluster in --servers. Nothing was changed",
+            f"{there['id']} at {place} is not in the same cluster as {cluster['asked']}, which responded "
+            "first. List members of only one cluster in --servers. Nothing was changed",
         )
 
 
 def _is_page(reply: Reply) -> bool:
-    """Return whether ``reply`` is an HTML page, which some web servers return for every path."""
+    """Return whether ``response`` is an HTML page, which some web servers return for every path."""
     return reply.headers.get("content-type", "").lower().startswith("text/html")
 
 
@@ -355,54 +376,55 @@ def _explain(error: Exception) -> str:
     if isinstance(error, HandshakeRejectedError):
         return f"{error}. See --certificate and --key"
     if type(error.__cause__) is RemoteDisconnected:
-        return f"{error} (a server with TLS does so: see --ca)"
+        return f"{error} (the server may require TLS; see --ca)"
     return str(error)
 
 
 def key_path(key: str) -> str:
-    """The address of a key."""
+    """Return the URL path of a key."""
     if not key:
-        raise End(USAGE, "a key has at least one character")
-    return f"/v1/keys/{quote(checked_text('a key', key), safe='/')}"
+        raise End(USAGE, "the key must not be empty")
+    return f"/v1/keys/{quote(checked_text('the key', key), safe='/')}"
 
 
 def checked_text(what: str, text: str) -> str:
-    """``text`` out of the command line.
+    """Validate a command-line argument and return it.
 
     Raises:
-        End: it has bytes that are no UTF-8.
+        ExitError: The argument is not valid UTF-8.
     """
     try:
         text.encode()
     except UnicodeEncodeError as error:
-        raise End(USAGE, f"{what} is text in UTF-8, and {text!r:.200} is none") from error
+        raise End(USAGE, f"{what} must be valid UTF-8, got {text!r:.200}") from error
     return text
 
 
 def token_of(options: Namespace) -> str | None:
-    """What ``--token`` says.
+    """Return the bearer token from ``--token`` or ``PYRAFT_TOKEN``, or None if there is none.
 
     Raises:
-        End: it can be none.
+        ExitError: The token contains invalid characters.
     """
-    # A file that it comes from ends with a line end.
+    # A token that was read from a file may have a byte order mark and a trailing newline.
     token: str = (options.token or "").strip("\ufeff \t\r\n")
     if not (token.isascii() and token.isprintable()):
-        raise End(USAGE, "the token is no text of printable ASCII characters")  # it is a secret: not shown
-    return token or None  # PYRAFT_TOKEN may be set and empty: then a certificate has to do
+        raise End(USAGE, "the token must consist of printable ASCII characters")  # Never show a secret.
+    # An empty PYRAFT_TOKEN means no token, which leaves authentication to the certificate.
+    return token or None
 
 
 def tls_contexts(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
-    """What gives each new connection what it needs for TLS; None = no TLS.
+    """Return the source of TLS contexts for new connections, or None if TLS is off.
 
     Raises:
-        End: the files cannot be used.
+        ExitError: The TLS options or files are invalid.
     """
     if not options.ca:
         if options.certificate or options.private_key:
             raise End(
                 USAGE,
-                "--certificate and --key need --ca: without it there is no TLS, and everybody could listen",
+                "--certificate and --key need --ca; without it, the connection would not be encrypted",
             )
         return None
     # Import late: commands without TLS do not need these.
@@ -411,14 +433,16 @@ def tls_contexts(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
     from .process import find_place
 
     if not certificates_in(_read("--ca", options.ca)):
-        raise End(USAGE, f"--ca {options.ca!r} holds no certificate: it takes that of the authority, as PEM")
+        raise End(
+            USAGE, f"--ca {options.ca!r} contains no certificate; expected the CA certificate in PEM format"
+        )
     key, files = None, f"--ca {options.ca!r}"
     if options.certificate:
         key = options.private_key or options.certificate
         files = f"--certificate {options.certificate!r}, --key {key!r} and {files}"
         _read("--certificate", options.certificate)
         if b"PRIVATE KEY-----" not in _read("--key", key):
-            raise End(USAGE, f"there is no private key in {key!r}: name its file with --key")
+            raise End(USAGE, f"there is no private key in {key!r}; specify the key file with --key")
         find_place()
     try:
         return Contexts(Tls.from_files(options.certificate, key, options.ca), ThreadRuntime())
@@ -427,14 +451,14 @@ def tls_contexts(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
 
 
 def _read(option: str, path: str) -> bytes:
-    """The PEM in a file, however Windows has saved it."""
+    """Read a PEM file, accepting the encodings in which Windows tools save text."""
     from ..transport.tls import as_utf8
 
     try:
         with open(path, "rb") as file:
             pem = as_utf8(file.read())
     except OSError as error:
-        raise End(USAGE, f"{option} {path!r} cannot be read: {error.strerror}") from error
+        raise End(USAGE, f"failed to read {option} {path!r}: {error.strerror}") from error
     if b"-----BEGIN" not in pem:
-        raise End(USAGE, f"{option} {path!r} is not PEM: it has no line '-----BEGIN ...'")
+        raise End(USAGE, f"{option} {path!r} is not a PEM file: it has no '-----BEGIN ...' line")
     return pem

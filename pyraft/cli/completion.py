@@ -1,4 +1,4 @@
-"""``completion``: a script for the shell, made out of the parser itself."""
+"""The ``completion`` command, which generates a shell completion script from the argument parser."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ complete -F _pyraft pyraft"""
 
 
 def completion(options: Namespace) -> int:
-    """Print the script."""
+    """Print the completion script."""
     from .main import make_parser
 
     words = dict(_words("", make_parser()))
@@ -39,7 +39,7 @@ def completion(options: Namespace) -> int:
 
 
 def _words(path: str, parser: argparse.ArgumentParser) -> list[tuple[str, list[str]]]:
-    """What may follow each chain of commands."""
+    """Return each command path with the words that may follow it."""
     here: list[str] = []
     below: list[tuple[str, list[str]]] = []
     for action in parser._actions:

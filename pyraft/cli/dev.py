@@ -1,7 +1,4 @@
-"""``dev``: a cluster on this machine, each member a process, until Ctrl-C.
-
-What a directory has from an earlier ``pyraft dev``: whether the cluster in it can go on as it is started.
-"""
+"""The ``dev`` command, which runs a local cluster with one process per member until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -40,14 +37,15 @@ class _Member(NamedTuple):
     clients: str
     command: list[str]
     log: Path
-    log_begins: int  # earlier starts wrote what stands before
+    log_begins: int  # The offset in the log file at which this run's output starts.
     process: subprocess.Popen[bytes]
 
 
 def dev(options: Namespace) -> int:
-    """Run the cluster.  Who dies stays dead, and is named."""
+    """Run the cluster. A member that exits is reported but not restarted."""
     _check_ports(options)
-    # Both explicitly: a shell that starts it in the background lets it ignore the first, and the members must end.
+    # Install SIGINT explicitly too: a shell starts background jobs with it ignored, and the members must be
+    # stopped.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     on_hangup(signal.default_int_handler)
@@ -56,7 +54,7 @@ def dev(options: Namespace) -> int:
             find_place()
             home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pyraft-dev-")))
         else:
-            home = Path(options.directory).absolute()  # what we print is typed elsewhere
+            home = Path(options.directory).absolute()  # The printed commands are run from other directories.
             _make(home)
             check_kept(home, options.size, options.members_port)
         members: list[_Member] = []
@@ -76,12 +74,15 @@ def _check_ports(options: Namespace) -> None:
         range(first, first + options.size) for first in (options.clients_port, options.members_port)
     )
     if clients[0] < 1 or members[0] < 1 or max(clients[-1], members[-1]) > _LAST_PORT:
-        raise End(USAGE, f"ports are numbers from 1 to {_LAST_PORT}, and each server takes the next ones")
+        raise End(
+            USAGE,
+            f"ports must be between 1 and {_LAST_PORT}, including the consecutive ports of the other servers",
+        )
     if not set(clients).isdisjoint(members):
         raise End(
             USAGE,
-            f"--clients-port {clients[0]} and --members-port {members[0]} are too near: each server takes the next "
-            f"ones, so leave {options.size} between them",
+            f"the ranges starting at --clients-port {clients[0]} and --members-port {members[0]} overlap; "
+            f"choose ports that are at least {options.size} apart",
         )
 
 
@@ -92,7 +93,7 @@ def _make(home: Path) -> None:
             pass
     except OSError as error:
         raise End(
-            USAGE, f"nothing can be kept in {str(home)!r}: {error.strerror}. Name a directory of your own"
+            USAGE, f"failed to write to {str(home)!r}: {error.strerror}. Specify a writable directory"
         ) from error
 
 
@@ -103,12 +104,12 @@ def _start(home: Path, number: int, options: Namespace) -> _Member:
     log = home / f"{id}.log"
     with log.open("ab") as output:
         log_begins = output.tell()
-        process = subprocess.Popen(  # noqa: S603  (our own words)
+        process = subprocess.Popen(  # noqa: S603  (runs pyraft itself)
             [sys.executable, "-m", "pyraft", *command, "--until-eof"],
-            stdin=subprocess.PIPE,  # closed when this process ends, however it does: then they end, too
+            stdin=subprocess.PIPE,  # Members exit on EOF, so they stop even if this process is killed.
             stdout=output,
             stderr=output,
-            start_new_session=True,  # Ctrl-C is ours to hand on
+            start_new_session=True,  # Only this process receives Ctrl-C, and it stops the members.
         )
     return _Member(id, clients, command, log, log_begins, process)
 
@@ -121,20 +122,20 @@ def _introduce(members: list[_Member], home: Path, is_temporary: bool) -> None:
                 raise End(NO, f"{member.id} did not start:\n{_last_words(member)}")
             time.sleep(0.05)
         say_next(f"{member.id}  http://{member.clients}  pid {member.process.pid}")
-    # Else the first status has no leader.
+    # Wait for the election, or the user's first `pyraft status` would show no leader.
     while not (are_ready := all(map(_is_ready, members))) and time.monotonic() < deadline:
         time.sleep(0.05)
     say_next(
         f"data and logs: {home}"
-        + (" (gone at the end; name a directory to keep them)" if is_temporary else "")
+        + (" (deleted on exit; specify a directory to keep them)" if is_temporary else "")
     )
-    say_next(f"try:  curl -X PUT -d red http://{members[0].clients}/v1/keys/colour")
-    say_next(f"      curl http://{members[-1].clients}/v1/keys/colour")
+    say_next(f"try:  curl -X PUT -d red http://{members[0].clients}/v1/keys/color")
+    say_next(f"      curl http://{members[-1].clients}/v1/keys/color")
     say_next(f"      pyraft status --servers {','.join(member.clients for member in members)}")
-    say_next(f"look:  http://{members[0].clients}/ in a browser")
+    say_next(f"dashboard:  http://{members[0].clients}/")
     if not are_ready:
-        say_next("not all of them can answer yet: `pyraft status`, as above, says why")
-    say_next("Ctrl-C ends them all")
+        say_next("some members are not ready yet; the `pyraft status` command above shows why")
+    say_next("press Ctrl-C to stop the cluster")
 
 
 def _has_begun(member: _Member) -> bool:
@@ -153,8 +154,8 @@ def _is_ready(member: _Member) -> bool:
 
 
 def _last_words(member: _Member, count: int = 5) -> str:
-    end = member.log.stat().st_size  # after months there may be gigabytes before it
-    return "\n".join(_said(member, end - _LAST_BYTES).splitlines()[-count:]) or "it said nothing"
+    end = member.log.stat().st_size  # Read only the tail, because the log may have grown to gigabytes.
+    return "\n".join(_said(member, end - _LAST_BYTES).splitlines()[-count:]) or "(no output)"
 
 
 def _said(member: _Member, first: int = 0) -> str:
@@ -171,15 +172,13 @@ def _look_after(members: list[_Member]) -> None:
             if code is None:
                 continue
             alive.remove(member)
-            how = f"by signal {-code}" if code < 0 else f"with exit code {code}"
+            how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
             if code > 0:
                 say_next(printable(_last_words(member, 1)))
-            say_next(
-                f"{member.id} (pid {member.process.pid}) ended {how}. To start it again, in another terminal:"
-            )
+            say_next(f"{member.id} (pid {member.process.pid}) {how}. To restart it, run in another terminal:")
             say_next(f"  pyraft {shlex.join(member.command)}")
         time.sleep(_LOOK_SECONDS)
-    raise End(NO, "no member is left")
+    raise End(NO, "all members have exited")
 
 
 def _stop(members: list[_Member]) -> None:
@@ -197,10 +196,10 @@ def _stop(members: list[_Member]) -> None:
 
 
 def check_kept(home: Path, size: int, first_port: int) -> None:
-    """Compare the cluster in ``home`` with the one that is about to be started: ``size`` servers from a port on.
+    """Verify that a cluster left in ``home`` by an earlier run matches ``size`` and ``first_port``.
 
     Raises:
-        End: the servers would not find each other, or one of them runs already.
+        ExitError: The servers would not find each other, or one of them is already running.
     """
     known = _known(home)
     members = max(known.values(), key=lambda one: one[:2], default=(0, 0, Configuration()))[2]
@@ -216,13 +215,15 @@ def check_kept(home: Path, size: int, first_port: int) -> None:
         return
     raise End(
         USAGE,
-        f"{str(home)!r} keeps a cluster of {', '.join(ids)}, for members from port {port} on: start it with --servers "
-        f"{int(ids[-1][1:])} --members-port {port}, or name another directory for a new one",
+        f"{str(home)!r} contains a cluster of {', '.join(ids)} with member ports from {port}. Start it with "
+        f"--servers {int(ids[-1][1:])} --members-port {port}, or specify another directory for a new cluster",
     )
 
 
 def _known(home: Path) -> dict[str, tuple[int, int, Configuration]]:
-    """Where the log of each server ends that has been in a cluster, and whom it knows."""
+    """Return the last term, last index and configuration of each server in ``home`` that has been in a
+    cluster.
+    """
     known = {}
     for number in range(1, _MOST_SERVERS + 1):
         directory = home / f"n{number}"
@@ -231,7 +232,7 @@ def _known(home: Path) -> dict[str, tuple[int, int, Configuration]]:
         try:
             with closing(open_stopped(str(directory))) as store:
                 found = look(store)
-        except StorageError:  # damaged: that server says so itself
+        except StorageError:  # The server reports corruption itself when it starts.
             continue
         except End as end:
             if end.code not in (DAMAGED, USAGE):
@@ -243,7 +244,7 @@ def _known(home: Path) -> dict[str, tuple[int, int, Configuration]]:
 
 
 def _first_port(members: Configuration, ids: list[str]) -> int | None:
-    """The port of n1 if those of the others follow; None if somebody has moved them."""
+    """Return the port of n1 if the members have consecutive ports, or None if their addresses were changed."""
     firsts = set()
     for id in ids:
         member = members.find(id)

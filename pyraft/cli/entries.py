@@ -1,4 +1,4 @@
-"""Entries of the log as people read them: commands of a ``Store`` and of a ``Replicated``, sessions, members."""
+"""Human-readable descriptions of log entries: store commands, method calls, sessions and configurations."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ _MOST_PARTS = 20
 
 
 def text_of(log: Log) -> str:
-    """What ``log`` says, on one line, without anything that a terminal would obey."""
+    """Describe ``log`` on one line, with control characters escaped."""
     try:
         return printable(_TEXTS[log.type](log))
     except (ConfigError, CorruptStoreError, ValueError, OverflowError) as error:
-        return printable(f"{log.type.name.lower()} that nobody can read: {error}")
+        return printable(f"unreadable {log.type.name.lower()} entry: {error}")
 
 
 def as_json(log: Log) -> dict[str, Any]:
-    """All of ``log``."""
+    """Return all fields of ``log`` as a JSON object."""
     fields: dict[str, Any] = {
         "index": log.index,
         "term": log.term,
@@ -43,7 +43,7 @@ def as_json(log: Log) -> dict[str, Any]:
 
 
 def time_of(log: Log) -> str | None:
-    """When its leader appended it, by that one's clock."""
+    """Return the time at which the leader appended ``log``, by the leader's clock, or None if it is unknown."""
     try:
         moment = datetime.fromtimestamp(log.appended_at / 1e9, UTC) if log.appended_at else None
     except (OverflowError, ValueError, OSError):
@@ -52,27 +52,29 @@ def time_of(log: Log) -> str | None:
 
 
 def members_text(configuration: Configuration) -> str:
-    """Who they are, where, and who has no vote."""
+    """List the members with their addresses, marking the non-voters."""
     found = [
-        f"{server.id} at {server.address}" + ("" if server.suffrage is Suffrage.VOTER else " (no vote)")
+        f"{server.id} at {server.address}" + ("" if server.suffrage is Suffrage.VOTER else " (non-voter)")
         for server in configuration.servers
     ]
-    return _joined(found) or "nobody"
+    return _joined(found) or "none"
 
 
 def _command(log: Log) -> str:
     extension = read_extension(log)
     match extension:
         case Open(ttl):
-            return f"open a session that ends after {ttl:g} s of silence"
+            return f"open session with ttl {ttl:g} s"
         case End(session, term):
-            return f"end session {session}: " + (f"silent in term {term}" if term else "its client said so")
+            return f"end session {session}: " + (
+                f"expired in term {term}" if term else "closed by its client"
+            )
         case SetLimit(name, value):
             return f"limit {name} to {value}"
         case Do(session, number, _, ttl) if session:
             return f"session {session}, command {number}: {_data(log.data)}"
         case Do(_, _, _, ttl) if ttl:
-            return f"for {ttl:g} s: {_data(log.data)}"
+            return f"with ttl {ttl:g} s: {_data(log.data)}"
     return _data(log.data)
 
 
@@ -93,27 +95,29 @@ def _store_command(command: list[Any]) -> str:
         case ["write", puts, deletes, expect, bound]:
             parts = [f"put {short(key)} = {short(value)}" for key, value in puts.items()]
             parts += [f"delete {short(key)}" for key in deletes]
-            text = _joined(parts) or "change nothing"
+            text = _joined(parts) or "no-op"
             if bound:
-                text += ", until its session ends"
+                text += ", ephemeral"
             revisions = [f"{short(key)} has revision {revision}" for key, revision in expect.items()]
             return text + (f", if {_joined(revisions)}" if revisions else "")
         case ["add", key, amount]:
             return f"add {amount} to {short(key)}"
         case ["stock", shelf, item]:
-            return f"into queue {short(shelf)}: {short(item)}"
+            return f"enqueue in {short(shelf)}: {short(item)}"
         case ["take", shelf, slots, note]:
             said = f", note {short(note)}" if note else ""
-            return f"ask for {'lock' if slots else 'an item of queue'} {short(shelf)}{said}"
+            return f"acquire {'lock' if slots else 'an item of queue'} {short(shelf)}{said}"
         case ["back", shelf, ticket]:
-            return f"give back ticket {ticket} of {short(shelf)}"
+            return f"release ticket {ticket} of {short(shelf)}"
         case [_, shelf, ticket]:
-            return f"done with ticket {ticket} of {short(shelf)}"
+            return f"ack ticket {ticket} of {short(shelf)}"
     return short(command)
 
 
 def short(value: Any) -> str:
-    """``value`` as Python writes it, bytes that are text as text; the beginning, if it is long."""
+    """Return a truncated ``repr`` of ``value``. Bytes are shown as text if they are UTF-8, and otherwise in
+    hex.
+    """
     if isinstance(value, bytes):
         try:
             text = value[: 4 * _MOST_CHARACTERS].decode(errors="strict" if len(value) < 240 else "ignore")
@@ -129,7 +133,7 @@ def short(value: Any) -> str:
 def _cut(text: str, length: int) -> str:
     if len(text) <= _MOST_CHARACTERS:
         return repr(text)
-    return f"{text[:_MOST_CHARACTERS]!r}… ({length} in all)"
+    return f"{text[:_MOST_CHARACTERS]!r}… (length {length})"
 
 
 def _joined(parts: list[str]) -> str:
@@ -139,7 +143,7 @@ def _joined(parts: list[str]) -> str:
 
 _TEXTS: dict[LogType, Callable[[Log], str]] = {
     LogType.COMMAND: _command,
-    LogType.NOOP: lambda log: f"the leader of term {log.term} begins",
+    LogType.NOOP: lambda log: f"no-op from the new leader of term {log.term}",
     LogType.BARRIER: lambda log: "barrier",
     LogType.CONFIGURATION: lambda log: f"members: {members_text(decode_configuration(log.data))}",
     LogType.ADD_PEER_DEPRECATED: lambda log: f"members: {members_text(decode_peers(log.data))}",

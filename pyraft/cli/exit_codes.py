@@ -1,13 +1,13 @@
-"""How a command ends: its exit codes say whether to repeat it."""
+"""The exit codes, from which a script can determine whether a retry is safe."""
 
 from __future__ import annotations
 
 DONE, NO, USAGE, NOT_APPLIED, UNKNOWN, DAMAGED = range(6)
-"""Done; the answer is no; wrong usage; not applied, so that repeating is safe; perhaps applied; damage was found."""
+"""Success; negative result; usage error; not applied, so a retry is safe; outcome unknown; corruption found."""
 
 
 class End(Exception):
-    """End the command with ``code``; ``text`` is for people, on standard error."""
+    """An error that exits the command with ``code`` and prints ``text`` on standard error."""
 
     def __init__(self, code: int, text: str = "") -> None:
         super().__init__(text)

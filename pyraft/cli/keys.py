@@ -1,4 +1,4 @@
-"""``get put delete add list watch``."""
+"""The ``get``, ``put``, ``delete``, ``add``, ``list`` and ``watch`` commands."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ def put(options: Namespace) -> int:
 
 
 def _input() -> bytes:
-    """All of standard input, unless it is more than any server takes."""
+    """Read a value from standard input, rejecting one that no server would accept."""
     if sys.stdin is None:
-        raise End(USAGE, "standard input is closed, and VALUE - is to be read from it")
+        raise End(USAGE, "VALUE is -, but standard input is closed")
     value = sys.stdin.buffer.read(LARGEST_MESSAGE_BYTES + 1)
     if len(value) > LARGEST_MESSAGE_BYTES:
         raise End(
             USAGE,
-            f"standard input has more than {LARGEST_MESSAGE_BYTES} bytes, and a value has less: divide it, or keep the "
-            f"bulk elsewhere and store a reference",
+            f"standard input exceeds {LARGEST_MESSAGE_BYTES} bytes, which is too large for a value. Split "
+            "it, or keep the data elsewhere and store a reference",
         )
     return value
 
@@ -67,7 +67,7 @@ def add(options: Namespace) -> int:
 
 def list_keys(options: Namespace) -> int:
     servers, after, rows = Cluster(options), "", []
-    checked_text("a prefix", options.prefix)
+    checked_text("the prefix", options.prefix)
     while True:
         query = urlencode({"prefix": options.prefix, "after": after, "max_age": options.max_age})
         page = servers.get_json(f"/v1/keys?{query}")
@@ -85,18 +85,18 @@ def list_keys(options: Namespace) -> int:
 
 
 def watch(options: Namespace) -> int:
-    checked_text("a prefix", options.prefix)
-    # Hashes: the revision alone is the same again in a cluster that was set up anew.
+    checked_text("the prefix", options.prefix)
+    # Remember a hash of each entry, because revisions repeat in a recreated cluster.
     known: dict[str, int] = {}
-    state: set[str] | None = None  # the keys of a whole state that is still coming
+    state: set[str] | None = None  # The keys of the full snapshot that is being received.
     for event in Cluster(options).follow(f"/v1/watch?{urlencode({'prefix': options.prefix})}"):
         if event["whole"]:
             state = set()
-        elif event["begins"]:  # what was coming broke off
+        elif event["begins"]:  # The previous connection ended, possibly in the middle of a snapshot.
             state = None
         for entry in event["puts"]:
             key, version = entry["key"], hash(tuple(entry.values()))
-            if known.get(key) != version:  # a whole state comes again after a gap
+            if known.get(key) != version:  # A full snapshot after a gap repeats unchanged keys.
                 known[key] = version
                 _say_change(options, event["index"], entry)
             if state is not None:

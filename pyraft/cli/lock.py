@@ -1,4 +1,4 @@
-"""``lock NAME -- PROGRAM``: run a program while nobody else runs his."""
+"""The ``lock`` command, which runs a program while holding a distributed lock."""
 
 from __future__ import annotations
 
@@ -27,13 +27,15 @@ from .exit_codes import NO, NOT_APPLIED, UNKNOWN, USAGE, End
 from .output import tell
 
 _WARN_SHARE, _KILL_SHARE = 0.4, 0.1
-"""Of the ttl, that are left when the program is asked to end, and when it is killed."""
+"""The fractions of the ttl that remain when the program receives SIGTERM and SIGKILL, respectively."""
 _LOOK_SECONDS = 0.02
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
 def lock(options: Namespace) -> int:
-    """The exit code of the program; 1 if the lock was not free in time, 4 if it was lost meanwhile."""
+    """Run the program and return its exit code. Exit with 1 if the wait times out, or with 4 if the lock is
+    lost.
+    """
     runtime = ClientRuntime()
     new_wire = partial(HttpWire, runtime, token_of(options), tls_contexts(options))
     try:
@@ -46,7 +48,7 @@ def lock(options: Namespace) -> int:
             with waiting as hold:
                 code = _run(options.program, hold, options.ttl)
                 if hold.is_lost:
-                    raise End(UNKNOWN, f"the lock {options.name!r} was lost, and the program was stopped")
+                    raise End(UNKNOWN, f"lost lock {options.name!r}; the program was stopped")
                 return code
     except LockTimeoutError as error:
         raise End(NO, str(error)) from error
@@ -61,12 +63,12 @@ def lock(options: Namespace) -> int:
 
 
 def _run(program: list[str], hold: Hold, ttl: float) -> int:
-    """Run ``program`` for as long as the lock is certainly ours."""
+    """Run ``program``, and stop it before the lock can expire."""
     command = [sys.executable, "-I", "-S", os.path.join(os.path.dirname(__file__), "lock_exec.py")]
     command += [str(os.getpid()), *program]
     environment = {**os.environ, "PYRAFT_TOKEN_OF_LOCK": str(hold.token)}
     with _Forwarding() as forwarding:
-        process = subprocess.Popen(command, env=environment, process_group=0)  # noqa: S603  (it is what the user typed)
+        process = subprocess.Popen(command, env=environment, process_group=0)  # noqa: S603  (the user chose the program)
         forwarding.begin(process)
         return _look_after(process, hold, ttl)
 
@@ -84,13 +86,17 @@ def _look_after(process: subprocess.Popen[bytes], hold: Hold, ttl: float) -> int
                     pass
                 if _is_suspended(process):
                     _signal(process, signal.SIGCONT)
-                    tell("pyraft: the program goes on, as others wait for the lock", sys.stderr)
+                    tell(
+                        "pyraft: resuming the suspended program, because it holds a lock that others may "
+                        "be waiting for",
+                        sys.stderr,
+                    )
                 if hold.remaining < ttl * _KILL_SHARE:
                     _signal(process, signal.SIGKILL)
                 elif hold.remaining < ttl * _WARN_SHARE and not is_warned:
                     is_warned = True
                     _signal(process, signal.SIGTERM)
-                    tell("pyraft: no server confirms the lock: the program is stopped", sys.stderr)
+                    tell("pyraft: failed to renew the lock; stopping the program", sys.stderr)
     finally:
         if process.poll() is None:
             _signal(process, signal.SIGKILL)
@@ -98,9 +104,9 @@ def _look_after(process: subprocess.Popen[bytes], hold: Hold, ttl: float) -> int
 
 
 class _Forwarding:
-    """Hands signals on to the program, also those that come while it is being started.
+    """A context manager that forwards signals to the program, including those that arrive while it starts.
 
-    A Ctrl-C of our own would give the lock back, and leave the program running.
+    Otherwise, Ctrl-C would make this process release the lock and leave the program running.
     """
 
     def __init__(self) -> None:
@@ -116,7 +122,7 @@ class _Forwarding:
             signal.signal(number, handler)
 
     def begin(self, process: subprocess.Popen[bytes]) -> None:
-        """It has started."""
+        """Start forwarding to ``process``, and deliver the signals received so far."""
         self._process = process
         for number in self._early:
             _signal(process, number)
@@ -129,7 +135,7 @@ class _Forwarding:
 
 
 class _Foreground:
-    """Lets the program read the terminal, if there is one, and get its Ctrl-C."""
+    """A context manager that puts the program in the terminal's foreground, so that it gets input and Ctrl-C."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
@@ -137,7 +143,8 @@ class _Foreground:
 
     def __enter__(self) -> None:
         self._set(self._process.pid)
-        if self._has_terminal:  # it may have been stopped for reading too early
+        # The program may have been stopped for reading the terminal from the background.
+        if self._has_terminal:
             _signal(self._process, signal.SIGCONT)
 
     def __exit__(self, *error: object) -> None:
@@ -149,24 +156,26 @@ class _Foreground:
             try:
                 os.tcsetpgrp(0, group)
             except OSError:
-                pass  # the program has ended, or the terminal has
+                pass  # The program has exited, or the terminal is gone.
             signal.signal(signal.SIGTTOU, before)
 
 
 def _is_suspended(process: subprocess.Popen[bytes]) -> bool:
-    """Whether somebody has typed Ctrl-Z.  No shell hears of that, so nobody could let it go on."""
-    if not hasattr(os, "waitid"):  # macOS, up to Python 3.12
+    """Return whether the program was suspended with Ctrl-Z. The shell does not notice that and cannot resume
+    it.
+    """
+    if not hasattr(os, "waitid"):  # macOS lacks it before Python 3.13.
         return False
     try:
         stopped = os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOHANG)
-    except ChildProcessError:  # it has ended
+    except ChildProcessError:  # The program has exited.
         return False
     return stopped is not None and stopped.si_status == signal.SIGTSTP
 
 
 def _signal(process: subprocess.Popen[bytes], number: int) -> None:
-    """To the program and what it has started."""
+    """Send a signal to the program's entire process group."""
     try:
         os.killpg(process.pid, number)
     except (ProcessLookupError, PermissionError):
-        pass  # it has ended
+        pass  # The program has exited.

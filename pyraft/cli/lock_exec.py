@@ -1,4 +1,4 @@
-"""Run by ``pyraft lock`` as a program: becomes the one that it is given, which then dies with whoever has the lock."""
+"""The launcher that ``pyraft lock`` uses to execute a program so that it dies with the lock's holder."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ _PR_SET_PDEATHSIG, _SIGKILL = 1, 9
 
 
 def main(parent: str, program: list[str]) -> None:
-    """Become ``program``, unless the process ``parent``, which started us, has ended."""
-    if sys.platform == "linux":  # elsewhere a program outlives a `pyraft lock` that is killed
+    """Replace this process with ``program``, unless the process with the pid ``parent`` has already exited."""
+    if sys.platform == "linux":  # On other systems, the program survives if `pyraft lock` is killed.
         import ctypes
 
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, _SIGKILL)
         if os.getppid() != int(parent):
             sys.exit(1)
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and its successor would
+    # Python ignores these signals, and the program would inherit that.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     try:
-        os.execvp(program[0], program)  # noqa: S606  (it is what the user typed, and no shell looks at it)
+        os.execvp(program[0], program)  # noqa: S606  (the user chose the program; no shell is involved)
     except OSError as error:
-        print(f"pyraft: cannot run {program[0]!r}: {error.strerror}", file=sys.stderr)
+        print(f"pyraft: failed to run {program[0]!r}: {error.strerror}", file=sys.stderr)
         sys.exit(127 if isinstance(error, FileNotFoundError) else 126)
 
 

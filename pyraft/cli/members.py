@@ -1,4 +1,4 @@
-"""``status`` and ``members``."""
+"""The ``status`` and ``members`` commands."""
 
 from __future__ import annotations
 
@@ -12,11 +12,15 @@ from .exit_codes import DONE, NO, NOT_APPLIED, UNKNOWN, USAGE, End
 from .output import printable, say, say_json, say_table, tell
 
 _CATCH_UP_SECONDS = 30.0
-"""A leader gives up a server that it cannot reach after ten election timeouts, and says why."""
+"""Long enough for the leader to give up on an unreachable server (ten election timeouts) and report the
+reason.
+"""
 
 
 def status(options: Namespace) -> int:
-    """A row for each member; ends with 1 if the cluster cannot take commands."""
+    """Print a row for each member, and any warnings on stderr. Exit with 1 if the cluster cannot accept
+    writes.
+    """
     try:
         found = Cluster(options).get_json("/v1/status")
     except End as end:
@@ -54,9 +58,15 @@ def _say_status(found: dict[str, Any]) -> None:
         ),
         [_row(member, last) for member in found["members"]],
     )
-    wrong = found.get("wrong", ())  # older servers say neither that nor a headline
+    wrong = found.get("wrong", ())  # Older servers report neither this field nor a headline.
     if wrong or not found["healthy"] or any(member["answers"] is None for member in found["members"]):
-        say(printable(found.get("headline", "something is wrong" if found["healthy"] else "nobody leads")))
+        say(
+            printable(
+                found.get(
+                    "headline", "the cluster is degraded" if found["healthy"] else "the cluster has no leader"
+                )
+            )
+        )
     for text in wrong:
         say(f"- {printable(text)}")
 
@@ -84,7 +94,7 @@ def _row(member: dict[str, Any], last: int) -> list[object]:
 
 
 def _milliseconds(seconds: float | None) -> str | None:
-    """None: an older server does not say it."""
+    """Format a duration, which is None if the server is too old to report it."""
     return None if seconds is None else f"{1000 * seconds:.1f} ms"
 
 
@@ -106,7 +116,7 @@ def add(options: Namespace) -> int:
 
 
 def move(options: Namespace) -> int:
-    """Give a member another address; it keeps its vote, or goes on without one."""
+    """Change a member's address without changing its suffrage."""
     member = _find(options)
     return _change(options, "PUT", "" if member["suffrage"] == "voter" else "?vote=false", options.address)
 
@@ -137,16 +147,16 @@ def _find(options: Namespace) -> dict[str, Any]:
 
 def _change(options: Namespace, method: str, rest: str = "", address: str = "", patience: float = 0.0) -> int:
     if not options.id:
-        raise End(USAGE, "ID is empty: every member has a name")
-    path = f"/v1/members/{quote(checked_text('an id', options.id), safe='')}{rest}"
-    checked_text("an address", address)
-    patience = 0.0 if options.timeout else patience  # what somebody has typed counts
+        raise End(USAGE, "ID must not be empty")
+    path = f"/v1/members/{quote(checked_text('the id', options.id), safe='')}{rest}"
+    checked_text("the address", address)
+    patience = 0.0 if options.timeout else patience  # An explicit --timeout takes precedence.
     try:
         Cluster(options).ask(method, path, address.encode(), patience=patience)
     except End as end:
         if end.code != UNKNOWN:
             raise
-        raise End(UNKNOWN, f"{end}. `pyraft members` says whether it was done") from end
+        raise End(UNKNOWN, f"{end}. Run `pyraft members` to check whether the change was applied") from end
     if options.json:
         say_json({"id": options.id, "done": True})
     else:

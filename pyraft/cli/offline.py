@@ -1,4 +1,4 @@
-"""``log`` and ``check``: what a server has on its disk, while it is down.  They change nothing there."""
+"""The ``log`` and ``check`` commands, which read a stopped server's directory without modifying it."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ _ALL = 1 << 30
 
 @dataclass
 class Stopped:
-    """What a server that is down has.
+    """The persistent state of a stopped server.
 
     Attributes:
-        end: where log and snapshots end together.
-        configuration: the members as this server knows them.
+        end: The last position covered by the log or a snapshot.
+        configuration: The latest configuration that this server knows.
     """
 
     store: StoppedStore
@@ -48,10 +48,10 @@ class Stopped:
 
 
 def open_stopped(directory: str) -> StoppedStore:
-    """The store in ``directory``.
+    """Open the log store in ``directory`` for reading.
 
     Raises:
-        End: it is damaged, in use, or no server's.
+        ExitError: The store is corrupt or in use, or the directory is not a data directory.
     """
     try:
         return StoppedStore(directory)
@@ -64,10 +64,10 @@ def open_stopped(directory: str) -> StoppedStore:
 
 
 def look(store: StoppedStore) -> Stopped:
-    """Read what matters of ``store`` and the snapshots beside it.
+    """Read a stopped server's state from ``store`` and the snapshots in the same directory.
 
     Raises:
-        StorageError: it cannot be read.
+        StorageError: The state cannot be read.
     """
     assert store.directory is not None
     has_snapshots = os.path.isdir(os.path.join(store.directory, FOLDER))
@@ -90,7 +90,7 @@ def look(store: StoppedStore) -> Stopped:
 
 
 def log(options: Namespace) -> int:
-    """Print the entries, oldest first."""
+    """Print the log entries, oldest first."""
     with closing(open_stopped(options.directory)) as store:
         if not options.json:
             say(f"{'ENTRY':>10}  {'TERM':>6}  {'APPENDED':20}  WHAT")
@@ -117,7 +117,7 @@ def _entries(store: StoppedStore, first: int, last: int | None) -> Iterator[Log]
 
 
 def check(options: Namespace) -> int:
-    """Read everything; ends with 5 if something is damaged."""
+    """Verify a data directory or a backup file. Exit with 5 if it is corrupt."""
     if os.path.isfile(options.directory):
         return check_file(options)
     try:
@@ -149,7 +149,7 @@ def _damaged_snapshots(store: StoppedStore) -> Iterator[str]:
 
 
 def _caught(findings: Callable[[], Iterator[str]]) -> Iterator[str]:
-    """They, and what ends the search."""
+    """Yield the findings, followed by the storage error that aborts the scan, if there is one."""
     try:
         yield from findings()
     except StorageError as error:
@@ -157,9 +157,9 @@ def _caught(findings: Callable[[], Iterator[str]]) -> Iterator[str]:
 
 
 def _why_no_start(found: Stopped) -> Iterator[str]:
-    """What a start would say, as far as that depends on the files."""
+    """Yield the error that the files would cause at startup, if there is one."""
     id = found.store.server_id or ""
-    logging.disable()  # it is said once, and in our words
+    logging.disable()  # The startup code would log what this command reports itself.
     try:
         restored = restore_newest(found.snapshots, AnyState(), id, found.store)
         position = START_OF_LOG if restored is None else LogPosition(restored.term, restored.index)
@@ -178,8 +178,8 @@ def _say_damage(options: Namespace, findings: list[str]) -> int:
         say_json({"damage": texts, "advice": REJOIN})
     else:
         for text in texts:
-            say(f"damage: {text}")
-        say(f"What now: {REJOIN}.")
+            say(f"corrupt: {text}")
+        say(f"To fix this: {REJOIN}.")
     return DAMAGED
 
 
@@ -187,7 +187,8 @@ def _say_whole(found: Stopped) -> None:
     store, ballot = found.store, found.ballot
     vote = "" if ballot.voted_for is None else f", voted for {printable(ballot.voted_for)}"
     say(
-        f"{printable(store.server_id or 'a server without an id')} is whole. It is in term {ballot.term}{vote}."
+        f"{printable(store.server_id or 'a server without an id')} is intact. It is in term "
+        f"{ballot.term}{vote}."
     )
     if store.last_index():
         say(f"log: entries {store.first_index()} to {store.last_index()}")
@@ -195,8 +196,8 @@ def _say_whole(found: Stopped) -> None:
         say(f"snapshot: the state after entry {meta.index} of term {meta.term}, {meta.size} bytes")
     say(f"members: {printable(members_text(found.configuration))}")
     say(
-        f"It ends with entry {found.end.index} of term {found.end.term}, and knows that "
-        f"{store.get_commit_index()} are committed."
+        f"Its last entry is {found.end.index} of term {found.end.term}, and its stored commit index is "
+        f"{store.get_commit_index()}."
     )
 
 

@@ -1,10 +1,6 @@
-"""Output: tables for people, JSON for programs.
+"""Terminal I/O: tables, JSON, progress lines and confirmation prompts.
 
-Standard streams as they come: closed by whoever started us, or by who read them.
-
-How far something is that takes long, for people who wait: one line that is written anew.
-
-Questions before what cannot be undone.
+The functions tolerate standard streams that were closed at startup or whose reader has exited.
 """
 
 from __future__ import annotations
@@ -26,26 +22,26 @@ _CLEAR = "\r\033[K"
 
 
 def say(text: str) -> None:
-    """A line on standard output, at once: somebody may read it through a pipe."""
+    """Print a line on standard output, and flush it in case a pipe's reader is waiting."""
     tell(text, sys.stdout)
 
 
 def say_json(value: Any) -> None:
-    """``value`` as one line."""
+    """Print ``value`` as one line of JSON."""
     say(json.dumps(value))
 
 
 def say_next(line: str | dict[str, Any]) -> None:
-    """A line, or a value as one, of an output that is long or never ends.
+    """Print one line of a long or endless output. A dict is printed as JSON.
 
     Raises:
-        BrokenPipeError: who read it has had enough, and that ends the command.
+        BrokenPipeError: The reader has closed the pipe, which ends the command.
     """
     write(line if isinstance(line, str) else json.dumps(line), sys.stdout)
 
 
 def say_table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Columns as wide as what is in them."""
+    """Print a table with aligned columns."""
     table = [list(heads), *([_cell(cell) for cell in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     for row in table:
@@ -57,18 +53,20 @@ def _cell(value: object) -> str:
 
 
 def printable(text: str) -> str:
-    """Text that cannot break a line or move the cursor, whoever chose it."""
+    """Escape untrusted text so that it cannot break the line or move the cursor."""
     return text if text.isprintable() else ascii(text)[1:-1]
 
 
 def unwrapped(text: str) -> str:
-    """``text`` without the quotes that `docker --env-file` leaves, and the mark with which Windows begins a file."""
+    """Strip whitespace, a Windows byte order mark, and the quotes that ``docker --env-file`` leaves in
+    values.
+    """
     text = text.strip("\ufeff \t\r\n")
     return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" else text
 
 
 def say_bytes(data: bytes) -> None:
-    """Exactly these bytes; a person at a terminal gets an end of line, too."""
+    """Write ``data`` unchanged to standard output, adding a newline only on a terminal."""
     sys.stdout.buffer.write(data)
     if sys.stdout.isatty():
         sys.stdout.buffer.write(b"\n")
@@ -76,9 +74,10 @@ def say_bytes(data: bytes) -> None:
 
 
 def fill_gaps() -> None:
-    """Give this process the standard streams that it was started without."""
+    """Point any standard stream that was closed at startup to the null device."""
     occupy_standard_streams()
-    # Python has none for those that were closed.  Input stays so: nothing is no empty value.
+    # Python sets closed streams to None. Leave stdin that way, so that missing input is not read as an empty
+    # value.
     sys.stdout = sys.stdout or _nowhere(1)
     sys.stderr = sys.stderr or _nowhere(2)
 
@@ -88,21 +87,26 @@ def _nowhere(number: int) -> TextIO:
 
 
 def silence(stream: TextIO) -> None:
-    """Who read ``stream`` has had enough: what is still to come goes nowhere, and is no error at the end."""
+    """Redirect ``stream`` to the null device after a broken pipe, so that later writes and the final flush
+    succeed.
+    """
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
 
 
 def write(text: str, stream: TextIO, end: str = "\n") -> None:
-    """Write ``text`` at once: names of files as the bytes that they are, and other characters that the stream does not
-    have as ``\\u....``.
+    """Write and flush ``text``.
+
+    File names are written as their original bytes. Other characters that the stream cannot encode become
+    backslash escapes.
 
     Raises:
-        BrokenPipeError: nobody reads it any more.
+        BrokenPipeError: The reader has closed the pipe.
     """
     try:
-        # In one piece, or where Python does not buffer, as in containers, others may write between line and end.
+        # Use a single write. With unbuffered output, as in containers, another process could write before the
+        # newline.
         print(text + end, end="", file=stream, flush=True)
     except UnicodeEncodeError:
         stream.buffer.write(_encoded(text + end, stream.encoding))
@@ -117,7 +121,9 @@ def _encoded(text: str, encoding: str) -> bytes:
 
 
 def tell(text: str, stream: TextIO, end: str = "\n") -> None:
-    """As ``write``, for work that goes on and counts whether anybody reads about it or not."""
+    """Like ``write``, but ignore a broken pipe, for commands that must continue even if their output is not
+    read.
+    """
     try:
         write(text, stream, end)
     except BrokenPipeError:
@@ -125,10 +131,10 @@ def tell(text: str, stream: TextIO, end: str = "\n") -> None:
 
 
 class Progress:
-    """Counts bytes, and says so on standard error if that is a terminal."""
+    """A byte counter that shows a progress line on standard error if that is a terminal."""
 
     def __init__(self, what: str, all: int) -> None:
-        """Begin with 0 of ``all`` bytes."""
+        """Start at 0 of ``total`` bytes."""
         self._what = what
         self._all = all
         self._done = 0
@@ -147,7 +153,7 @@ class Progress:
             print(end=_CLEAR, file=sys.stderr, flush=True)
 
     def add(self, count: int) -> None:
-        """So many more are done."""
+        """Record ``count`` more bytes."""
         self._done += count
         now = time.monotonic()
         if now - self._said_at >= _EVERY_SECONDS and sys.stderr.isatty():
@@ -157,12 +163,12 @@ class Progress:
             print(text, end="", file=sys.stderr, flush=True)
 
     def reading(self, file: BinaryIO) -> BinaryIO:
-        """``file``, whose bytes are counted as they are read."""
+        """Wrap ``file`` so that reading from it advances the progress."""
         return cast(BinaryIO, _Counted(file, self))
 
 
 class _Counted:
-    """Not the descriptor, lest somebody reads that without us."""
+    """A counting reader. It has no ``fileno``, so that callers cannot bypass it."""
 
     def __init__(self, file: BinaryIO, progress: Progress) -> None:
         self._file = file
@@ -180,7 +186,7 @@ class _Counted:
 
 
 def size_of(count: int) -> str:
-    """``count`` bytes as people say it."""
+    """Format a byte count in decimal units."""
     if count < 1000:
         return f"{count} bytes"
     size = float(count)
@@ -192,10 +198,10 @@ def size_of(count: int) -> str:
 
 
 def confirm(options: Namespace, what: str, question: str) -> None:
-    """Say ``what`` is about to happen, and go on only if somebody wants it; ``--yes`` has answered already.
+    """Print ``description`` and prompt for confirmation, unless ``--yes`` was given.
 
     Raises:
-        End: nobody does.
+        ExitError: The user declined, or there is no input.
     """
     tell(what, sys.stderr)
     if options.yes:
@@ -204,6 +210,8 @@ def confirm(options: Namespace, what: str, question: str) -> None:
     answer = sys.stdin.readline() if sys.stdin else ""
     if not answer:
         tell("", sys.stderr)
-        raise End(USAGE, "nobody answered, and nothing was changed: --yes answers every question")
+        raise End(
+            USAGE, "no confirmation on standard input, so nothing was changed; use --yes to skip the prompts"
+        )
     if answer.strip().lower() != "yes":
         raise End(NO, "nothing was changed")

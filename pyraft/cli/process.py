@@ -1,7 +1,4 @@
-"""SIGHUP: a terminal has gone; or, where there is none, somebody wants a daemon to read its files again.
-
-A place for temporary files where the system has none, as in a container whose own files are read-only.
-"""
+"""Process setup for long-running commands: SIGHUP handling and a usable temporary directory."""
 
 from __future__ import annotations
 
@@ -19,7 +16,11 @@ _MEMORY = "/dev/shm"  # noqa: S108  (tempfile chooses the file names)
 
 
 def on_hangup(end: Callable[[int, FrameType | None], None]) -> None:
-    """Call ``end`` once our terminal has gone.  Without one the signal does nothing, nor does it under ``nohup``."""
+    """Install ``handler`` for the loss of the controlling terminal.
+
+    Without a terminal, SIGHUP conventionally requests a reload and must not stop the process, so it is
+    ignored. It also stays ignored under ``nohup``.
+    """
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         signal.signal(signal.SIGHUP, end if _has_terminal() else lambda number, frame: None)
 
@@ -33,9 +34,11 @@ def _has_terminal() -> bool:
 
 
 def find_place(directory: str | None = None) -> None:
-    """See that ``tempfile`` has one: ``directory``, which is made if it is not there, or else memory.
+    """Ensure that ``tempfile`` works, even in a container with a read-only file system.
 
-    TLS takes private keys out of files only, and a backup is tried out of one.
+    If the system has no temporary directory, use ``directory``, creating it if necessary, or else shared
+    memory. Temporary files are needed because ``ssl`` loads private keys only from files, and because a
+    backup is staged in a file before it is restored.
     """
     try:
         tempfile.gettempdir()

@@ -1,4 +1,4 @@
-"""``recover``: a cluster that has lost a majority for good goes on with one server, step by step."""
+"""The ``recover`` command, which rebuilds a cluster from one server after the permanent loss of its quorum."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _READ_BYTES = 1 << 20
 
 
 def recover(options: Namespace) -> int:
-    """Look, ask, copy, change; and say what is left to do."""
+    """Inspect the directory, get confirmation, copy it, replace the configuration, and print the next steps."""
     directory = os.path.abspath(options.directory)
     with closing(open_stopped(directory)) as store:
         try:
@@ -37,17 +37,20 @@ def recover(options: Namespace) -> int:
             raise End(DAMAGED, printable(f"{error} Nothing was changed")) from error
         id = store.server_id
         if id is None:
-            raise End(USAGE, f"{printable(directory)} does not say whose it is: start its server once")
+            raise End(
+                USAGE, f"{printable(directory)} does not record a server id; start its server once first"
+            )
         members = _members(options.file, id, found.configuration)
         _explain(options, id, found)
     confirm(
         options,
-        f"Step 2. The members become: {printable(members_text(members))}. Everything in this log counts as "
-        f"committed from then on.",
-        "Change the directory?",
+        f"Step 2. The new members will be: {printable(members_text(members))}. Every entry in this log will "
+        "be treated as committed.",
+        "Modify the directory?",
     )
     if options.copy:
-        with closing(open_stopped(directory)):  # somebody may have started the server while we asked
+        # Lock the directory again: the server may have been started during the prompt.
+        with closing(open_stopped(directory)):
             _copy(directory)
     try:
         _change(directory, id, members, is_of_store)
@@ -58,10 +61,13 @@ def recover(options: Namespace) -> int:
 
 
 def _is_of_store(found: Stopped) -> bool:
-    """Whether the state is that of a ``Store``.  Only the program that has it can apply the log of another one."""
+    """Return whether the state machine is a ``Store``. The CLI cannot apply the log of a custom state
+    machine.
+    """
     newest, store = found.newest, found.store
     if newest is not None:
-        with suppress(StorageError), found.snapshots.open(newest.id)[1] as state:  # damage is found later
+        # Corruption is reported by a later step.
+        with suppress(StorageError), found.snapshots.open(newest.id)[1] as state:
             if session_snapshot.read(state)[1].read(len(store_snapshot.MAGIC)) != store_snapshot.MAGIC:
                 return False
     index, last = store.first_index(), store.last_index()
@@ -87,8 +93,8 @@ def _members(file: str | None, id: str, before: Configuration) -> Configuration:
     if own is None:
         raise End(
             USAGE,
-            f"{printable(id)} was no member as far as it knows, so its address is not known: name the members in "
-            f'FILE, as [{{"id": "n1", "address": "host:port"}}]. Nothing was changed',
+            f"{printable(id)} is not in its own latest configuration, so its address is unknown. List the "
+            f'members in FILE, as [{{"id": "n1", "address": "host:port"}}]. Nothing was changed',
         )
     return Configuration((Member(own.id, own.address),))
 
@@ -96,17 +102,19 @@ def _members(file: str | None, id: str, before: Configuration) -> Configuration:
 def _explain(options: Namespace, id: str, found: Stopped) -> None:
     end = found.end
     if not end.index:
-        raise End(USAGE, f"{printable(id)} has nothing in its log: begin a new cluster, and restore a backup")
+        raise End(
+            USAGE, f"the log of {printable(id)} is empty; start a new cluster and restore a backup instead"
+        )
     confirm(
         options,
-        f"{printable(id)} ends with entry {end.index} of term {end.term}.\n"
-        f"The members were: {printable(members_text(found.configuration))}.\n"
-        f"Step 1. This is for a majority that is lost for good. What only the lost servers had is lost with them, "
-        f"acknowledged or not.\n"
-        f"- Stop every server that is left. `pyraft check DIR` says where each ends: recover the one with the highest "
-        f"term, and among those the highest entry.\n"
-        f"- No other server may start with its old directory ever again: it would believe in the old cluster.",
-        "Is all that so?",
+        f"The last entry of {printable(id)} is {end.index} of term {end.term}.\n"
+        f"Its current members are: {printable(members_text(found.configuration))}.\n"
+        "Step 1. Recover only if the quorum is permanently lost. Writes that only the lost servers stored are "
+        "lost too, even if they were acknowledged.\n"
+        "- Stop every remaining server. `pyraft check DIR` shows the last entry of each. Recover the server whose "
+        "last entry has the highest term and, among those, the highest index.\n"
+        "- Never start another server with its old directory again, because it still has the old configuration.",
+        "Do all of these conditions hold?",
     )
 
 
@@ -121,17 +129,18 @@ def _copy(directory: str) -> None:
     if free < size:
         raise End(
             NO,
-            f"a copy of {printable(directory)} takes {size_of(size)}, and {size_of(free)} are free: make room; or copy "
-            f"it elsewhere yourself, and use --no-copy. Nothing was changed",
+            f"a copy of {printable(directory)} needs {size_of(size)}, but only {size_of(free)} are free. "
+            "Free some disk space, or copy the directory elsewhere and use --no-copy. Nothing was changed",
         )
     try:
-        os.mkdir(copy, 0o700)  # never one that is there: it may be all that is left of an earlier try
+        # Never reuse a directory: it may hold the only copy from before an earlier attempt.
+        os.mkdir(copy, 0o700)
     except OSError as error:
         raise End(
             NO,
             printable(
-                f"{copy} cannot be made: {error.strerror}. Nothing was changed. Where the directory is a volume, as "
-                f"in a container, copy it elsewhere yourself, and use --no-copy"
+                f"failed to create {copy}: {error.strerror}. Nothing was changed. If the directory is a "
+                "mounted volume, as in a container, copy it elsewhere and use --no-copy"
             ),
         ) from error
     try:
@@ -139,18 +148,19 @@ def _copy(directory: str) -> None:
     except (OSError, shutil.Error) as error:
         shutil.rmtree(copy, ignore_errors=True)
         raise End(
-            NO, printable(f"{directory} cannot be copied to {copy}: {error}. Nothing was changed")
+            NO, printable(f"failed to copy {directory} to {copy}: {error}. Nothing was changed")
         ) from error
     _leave_to_owner(copy, directory)
-    say(f"a copy of the directory as it was: {printable(copy)}")
+    say(f"saved a copy of the original directory: {printable(copy)}")
     if os.stat(copy).st_dev != os.stat(directory).st_dev:
         say(
-            "It is on another disk than the directory: in a container it is gone with that, so keep it elsewhere"
+            "The copy is on a different file system than the directory. In a container it is lost with the "
+            "container, so move it to a safe place"
         )
 
 
 def _leave_to_owner(path: str, directory: str) -> None:
-    """Give what root has made below ``path`` to the owner of ``directory``: the server cannot read it otherwise."""
+    """Transfer root's files under ``path`` to the owner of ``directory``, so that the server can read them."""
     owner = os.stat(directory)
     if os.geteuid() != 0 or not owner.st_uid:
         return
@@ -182,8 +192,12 @@ def _change(directory: str, id: str, members: Configuration, is_of_store: bool) 
 def _say_what_is_left(id: str, members: Configuration, found: Stopped, is_of_store: bool) -> None:
     own = members.find(id)
     address = "" if own is None else own.address
-    look_at = "pyraft status, pyraft list" if is_of_store else "it is that of a program of your own"
-    say(f"done. Step 3. Start this server as always, and look at its state: {look_at}")
+    look_at = (
+        "pyraft status, pyraft list"
+        if is_of_store
+        else "use your application, because the state machine is a custom one"
+    )
+    say(f"done. Step 3. Start this server as usual, and check its state: {look_at}")
     others = [server for server in found.configuration.servers if members.find(server.id) is None]
     if others and not is_of_store:
         ids = printable(", ".join(server.id for server in others))
@@ -192,9 +206,9 @@ def _say_what_is_left(id: str, members: Configuration, found: Stopped, is_of_sto
             f"{printable(id)}"
         )
     elif others:
-        from .._advice import shell_word  # not needed, and slow to load, before it has come so far
+        from .._advice import shell_word  # Import late: it is slow to load and needed only here.
 
-        say("Step 4. Start the others with empty directories, and --join in the place of --members:")
+        say("Step 4. Start the other servers with empty directories, and with --join instead of --members:")
         for server in others:
             say(
                 f"  pyraft serve EMPTY_DIR --id {shell_word(server.id)} --address {shell_word(server.address)} "

@@ -1,7 +1,4 @@
-"""``serve``: one server, until it is told to stop.
-
-``--set NAME=VALUE``: the settings of a server as somebody types them.
-"""
+"""The ``serve`` command, which runs one server until it receives a stop signal."""
 
 from __future__ import annotations
 
@@ -38,41 +35,48 @@ _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in fields(Config) if field.name != "local_id"
 }
 _FLAGS = {"true": True, "false": False}
-_KINDS = {bool: "true or false", int: "a whole number", float: "a number of seconds"}
+_KINDS = {bool: "true or false", int: "an integer", float: "a number of seconds"}
 
 
 def members_of(text: str) -> dict[str, str]:
-    """``n1=host:port,n2=...`` as a mapping.
+    """Parse ``n1=host:port,n2=...`` into a mapping from id to address.
 
     Raises:
-        End: it is none.
+        ExitError: An element is malformed, or an id is repeated.
     """
     members: dict[str, str] = {}
     text = unwrapped(text)
-    parts = (part.strip() for part in re.split("[,;\n]", text))  # a file may have one a line
+    # A list from a file may have one member per line.
+    parts = (part.strip() for part in re.split("[,;\n]", text))
     for part in filter(None, parts):
         id, equals, address = map(str.strip, part.partition("="))
         if not equals or not id or not address or id in members:
-            raise End(USAGE, f"--members {part!r} is not ID=HOST:PORT, each id once: n1=10.0.0.1:7000,n2=...")
+            raise End(
+                USAGE,
+                "--members must list ID=HOST:PORT with each id once, as in n1=10.0.0.1:7000,n2=..., got "
+                f"{part!r}",
+            )
         members[id] = address
     return members
 
 
 class _Lines(logging.Formatter):
-    """For somebody who has the command ``pyraft``, not a program."""
+    """A log formatter that rewrites the library's advice as ``pyraft`` commands and escapes control
+    characters.
+    """
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return printable(_in_commands(super().formatMessage(record)))  # some of it is what other servers say
+        return printable(_in_commands(super().formatMessage(record)))  # Messages may quote other servers.
 
 
 def _in_commands(text: str) -> str:
-    from .._advice import in_commands  # not needed, and slow to load, where nothing is served
+    from .._advice import in_commands  # Import late: it is slow to load.
 
     return in_commands(text)
 
 
 def serve(options: Namespace) -> int:
-    """Run a server; the same line is right for every start."""
+    """Run a server. The same command line works for the first start and for every restart."""
     output = logging.StreamHandler()
     output.setFormatter(_Lines("%(asctime)s %(levelname)s %(message)s"))
     logging.basicConfig(level=options.log_level.upper(), handlers=[output])
@@ -84,11 +88,12 @@ def serve(options: Namespace) -> int:
     signals: list[int] = []
 
     def stop(number: int, _: object) -> None:
-        signals.append(number)  # no lock: this thread may have just the one that the event needs
+        signals.append(number)  # Do not set the event here: the interrupted thread may be holding its lock.
 
     signal.signal(signal.SIGINT, stop)
     signal.signal(signal.SIGTERM, stop)
-    on_hangup(stop)  # else tokens and certificates are looked at every second anyway
+    # SIGHUP is not needed for a reload, because tokens and certificates are checked every second.
+    on_hangup(stop)
     if options.until_eof:
         threading.Thread(target=_wait_for_eof, args=(stopping,), daemon=True).start()
     try:
@@ -111,17 +116,17 @@ def serve(options: Namespace) -> int:
 
 
 def _warn_root(directory: str) -> None:
-    """Say so if root runs somebody else's server, as by `sudo`: its next ordinary start would fail."""
+    """Warn if root runs another user's server, as with ``sudo``, because that user's next start would fail."""
     from .._advice import shell_word
 
     try:
         owner = os.stat(directory).st_uid
-    except OSError:  # there is none yet
+    except OSError:  # The directory does not exist yet.
         return
     if owner and os.geteuid() == 0:
         _log.warning(
-            "%r belongs to user %s, and this server runs as root: before that user starts it again, give what it "
-            "writes now back, with `chown -R %s %s`",
+            "%r belongs to user %s, but this server runs as root. Before that user starts it again, "
+            "restore the ownership with `chown -R %s %s`",
             directory,
             owner,
             owner,
@@ -130,12 +135,13 @@ def _warn_root(directory: str) -> None:
 
 
 def _warn_alone(options: Namespace, members: Configuration) -> None:
-    """Say so if this line is not right any more after the disk was lost: the server would lead a new, empty cluster."""
+    """Warn if this command line would bootstrap a new, empty cluster after the loss of the disk."""
     other = next((one for one in members.servers if one.id != options.id), None)
     if other is not None and not options.join and len(members_of(options.members or "")) < 2:
         _log.warning(
-            "%r began alone, and has other members by now: from the next start on give it --join %s. Without that, and "
-            "with an empty disk, it would begin a cluster of its own, and take writes that nobody else has",
+            "%r was bootstrapped alone, but the cluster now has other members. Add --join %s to its "
+            "command line. Otherwise, after losing its disk, it would bootstrap a separate cluster and "
+            "accept writes that the other members never see",
             options.id,
             other.address,
         )
@@ -146,18 +152,22 @@ def _open(options: Namespace) -> Server:
 
     members = members_of(options.members or "")
     if members and options.join:
-        raise End(USAGE, "--members begins a cluster and --join enters one that runs: use one of them")
+        raise End(
+            USAGE,
+            "--members and --join cannot be combined: --members bootstraps a cluster, and --join joins a "
+            "running one",
+        )
     if options.members is not None and not members and not options.join:
         raise End(
             USAGE,
-            "--members is empty, and each server would begin a cluster of its own: is a variable not set? For a server "
-            "alone leave --members out",
+            "--members is empty, so each server would bootstrap its own cluster. Check for an unset "
+            "variable, or omit --members to run a single server",
         )
     own = members.get(options.id)
     if members and own is None:
         raise End(
             USAGE,
-            f"--members names {', '.join(map(repr, members))} and not this server {options.id!r}: add it",
+            f"--members lists {', '.join(map(repr, members))} but not this server; add {options.id!r}",
         )
     if not options.join and len(members) < 2:
         _check_level(options.directory, options.id)
@@ -180,9 +190,10 @@ def _open(options: Namespace) -> Server:
 
 
 def _check_level(directory: str, id: str) -> None:
-    """See that no directory above or below has this server's log: alone it would begin anew without a word.
+    """Abort the start if this server's data is in the parent or a child of ``directory``.
 
-    So it is where a volume is mounted one level higher than before.
+    That happens when a volume is mounted at a different level than before. A single server would silently
+    bootstrap an empty cluster.
     """
     here = Path(directory).absolute()
     if _owner(here) is not None:
@@ -194,19 +205,22 @@ def _check_level(directory: str, id: str) -> None:
         if _owner(other) == id:
             raise End(
                 USAGE,
-                f"{directory!r} has no server's log, and that of {id!r} is in {str(other)!r}: name that directory. To "
-                f"begin anew, choose one that is neither above nor below it",
+                f"{directory!r} contains no server data, but the data of {id!r} is in {str(other)!r}. "
+                "Specify that directory, or, to start from scratch, one that is neither its parent nor its "
+                "child",
             )
 
 
 def _owner(directory: Path) -> object:
-    """Whose log is there, "" if nobody says so; None: there is none."""
+    """Return the server id recorded in ``directory``, "" if it is unknown, or None if there is no server
+    data.
+    """
     try:
         identity = json.loads((directory / IDENTITY).read_bytes())
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError):
-        return ""  # its own start says more
+        return ""  # Opening the store reports the details.
     return identity.get("server_id") or "" if isinstance(identity, dict) else ""
 
 
@@ -227,10 +241,10 @@ def _tls(options: Namespace) -> Tls | None:
 
 
 def _allow_files() -> None:
-    """Every client is an open file, and many systems allow 1,024 at first."""
+    """Raise the limit on open files, which is often 1,024, because each client connection needs one."""
     try:
         import resource
-    except ImportError:  # not everywhere
+    except ImportError:  # The module exists only on Unix.
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _MOST_FILES if hard == resource.RLIM_INFINITY else min(_MOST_FILES, hard)
@@ -239,25 +253,25 @@ def _allow_files() -> None:
 
 
 def _wait_for_eof(stopping: threading.Event) -> None:
-    while os.read(0, 4096):  # sys.stdin has a lock, and Python aborts if a thread holds it at the end
+    while os.read(0, 4096):  # Avoid sys.stdin: Python aborts at exit if a daemon thread holds its lock.
         pass
     stopping.set()
 
 
 def config_of(texts: Iterable[str], **values: Any) -> Config:
-    """``values``, and what ``texts`` say; each setting once.
+    """Build a ``Config`` from ``values`` and the ``--set NAME=VALUE`` arguments, which take precedence.
 
     Raises:
-        End: one of them is no setting, or has no such value.
-        ConfigError: their values do not go together.
+        ExitError: A setting is unknown or repeated, or its value has the wrong type.
+        ConfigError: The resulting configuration is invalid.
     """
     typed: dict[str, Any] = {}
     for text in texts:
         name, _, value = map(str.strip, text.partition("="))
         if name not in _DEFAULTS:
-            raise End(USAGE, f"--set {text!r:.80} names no setting: use one of {', '.join(_DEFAULTS)}")
+            raise End(USAGE, f"--set {text!r:.80}: unknown setting; use one of {', '.join(_DEFAULTS)}")
         if name in typed:
-            raise End(USAGE, f"--set {text!r:.80}: there is another value for it; which one do you want?")
+            raise End(USAGE, f"--set {text!r:.80}: the setting is given more than once")
         typed[name] = _read(name, value)
     return Config(**{**values, **typed})
 
@@ -267,4 +281,4 @@ def _read(name: str, text: str) -> Any:
     try:
         return _FLAGS[text.lower()] if kind is bool else kind(text)
     except (KeyError, ValueError) as error:
-        raise End(USAGE, f"--set {name}={text!r:.80} is not {_KINDS[kind]}") from error
+        raise End(USAGE, f"--set {name} must be {_KINDS[kind]}, got {text!r:.80}") from error

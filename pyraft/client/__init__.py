@@ -1,6 +1,6 @@
-"""The client of a cluster: writes that count once, reads, watches, locks and queues.
+"""The cluster client: exactly-once writes, reads, watches, locks and queues.
 
-Needs no more than the library itself.
+The client needs none of pyraft's optional dependencies.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The client of a cluster: one class, whose methods give futures."""
+"""The ``Client`` class, the entry point to a cluster's keys, locks and queues."""
 
 from __future__ import annotations
 
@@ -36,11 +36,15 @@ _MOST_IN_PAGE = 1000
 
 
 class Client:
-    """Writes and reads a cluster's state, over any of its servers.
+    """A client that reads and writes a cluster's state through any of its servers.
 
-    Every method returns a future: ``.result()`` blocks, ``await`` does not.  Commands are applied in the order in
-    which they were given, each exactly once, also when servers die on the way.  Nothing has to be started; ``with``
-    closes it.  Threads may share one.
+    Reads and writes return futures: call ``result()`` to block, or ``await`` them. Commands are applied
+    exactly once and in the order of submission, even if servers fail in between. Invalid arguments raise
+    ``ConfigError`` immediately; failures of the request are reported through the future. A write that times
+    out fails with ``NotAppliedError`` if it is safe to retry, and with ``OutcomeUnknownError`` if it may have
+    been applied.
+
+    The client connects on first use and is thread-safe. Close it with ``close``, ``with`` or ``async with``.
     """
 
     def __init__(
@@ -53,19 +57,22 @@ class Client:
         tls: Tls | ssl.SSLContext | None = None,
         token: str | None = None,
     ) -> None:
-        """Nothing is sent before the first call.
+        """Create a client. No connection is opened before the first call.
 
         Args:
-            servers: ``"host:port,host:port"`` where members listen for clients; one is enough, two are safer.
-            ttl: seconds of silence after which the cluster gives up this client: its locks go to others.
-            timeout: seconds after which every call has ended.
-            follow: talk to all members, as they name each other; False = to ``servers`` only, as behind a balancer.
+            servers: The client addresses of one or more members, as ``"host:port,host:port"`` or a list. One
+                is enough, but a second lets the client start while the first is down.
+            ttl: Seconds without a keepalive after which the cluster expires this client's session and
+                releases its locks.
+            timeout: Seconds after which a read or write fails if it has not completed.
+            follow: Whether to discover the other members and connect to them directly. Pass False to use only
+                ``servers``, for example behind a load balancer.
             tls: Required if the servers use TLS. ``Tls.from_files(ca=...)`` is enough with a ``token``; add a
                 certificate and key to authenticate without one. An ``ssl.SSLContext`` is used as it is.
-            token: if they want one.
+            token: The bearer token, if the servers require one.
 
         Raises:
-            ConfigError: an argument makes no sense.
+            ConfigError: An argument is invalid.
         """
         runtime = ClientRuntime()
         context = None if tls is None else _context(tls, runtime)
@@ -74,7 +81,14 @@ class Client:
 
     @classmethod
     def over(cls, new_wire: Callable[[], Wire], runtime: Runtime, **settings: Any) -> Client:
-        """One that reaches its servers another way than over HTTP."""
+        """Create a client with a custom transport and runtime, such as an in-process one.
+
+        Args:
+            new_wire: A factory that returns a new transport on each call.
+            runtime: The source of time, randomness and threads.
+            **settings: ``servers``, ``ttl``, ``timeout`` and ``follow``, as for ``Client``. ``follow``
+                defaults to False.
+        """
         client = cls.__new__(cls)
         settings = {"servers": "here:1", "ttl": 10.0, "timeout": 10.0, "follow": False, **settings}
         client._open(Core(settings.pop("servers"), runtime, new_wire, **settings))
@@ -86,14 +100,19 @@ class Client:
         self._finalizer = finalize(self, core.forget)
         self._finalizer.atexit = False
 
-    # ── reading ──
+    # ── Reads ──
 
     def get(self, key: str, *, max_age: float = 0.0) -> RaftFuture[Entry | None]:
-        """The key with its value and revision; None if there is none.
+        """Read a key, and return a future of its entry, or of None if the key does not exist.
 
         Args:
-            max_age: 0 = it has all that was acknowledged before this call; 0.5 = half a second less of that, which
-                is cheaper; ``inf`` = what the server has, also without a majority.
+            key: The key to read.
+            max_age: The acceptable staleness in seconds. With 0 the read is linearizable: it sees every write
+                that was acknowledged before the call. With 0.5 it may miss the last half second, which is
+                cheaper. With ``math.inf`` a server returns its local state, even without a quorum.
+
+        Raises:
+            ReadTimeoutError: Through the future, if no server responded in time.
         """
         commands.check_key("key", key)
         promise = self._core.promise("get")
@@ -104,15 +123,22 @@ class Client:
     def list(
         self, prefix: str = "", *, after: str = "", limit: int = 1000, max_age: float = 0.0
     ) -> RaftFuture[list[Entry]]:
-        """The first ``limit`` keys that begin with ``prefix``, behind ``after``, in order.
+        """Read the keys that start with ``prefix``, and return a future of their entries in key order.
 
-        Up to 1 MiB they are all of one moment.
+        A result of up to 1,000 entries and 1 MiB is a consistent snapshot. A larger one is read in pages,
+        between which the keys may change.
+
+        Args:
+            prefix: The prefix to match. The default matches all keys.
+            after: Return only keys that sort after this one.
+            limit: The maximum number of entries.
+            max_age: The acceptable staleness in seconds, as for ``get``.
         """
         for name, text in (("prefix", prefix), ("after", after)):
             if text != "":
                 commands.check_key(name, text)
         if type(limit) is not int or limit < 1:
-            raise ConfigError(f"limit={limit!r:.80} is no whole number from 1 on")
+            raise ConfigError(f"limit must be a positive integer, got {limit!r:.80}")
         age, deadline = checked_max_age(max_age), self._core.deadline()
         promise = self._core.promise("list")
         entries: list[Entry] = []
@@ -135,21 +161,25 @@ class Client:
         return promise
 
     def watch(self, prefix: str = "", *, after: str | None = None) -> Watch:
-        """What is there now, and then what changes: for ``for`` and ``async for``.
+        """Watch the keys that start with ``prefix``.
+
+        Iterate over the result with ``for`` or ``async for``. It yields a full snapshot first, and then
+        batches of changes.
 
         Args:
-            after: the ``cursor`` of an earlier watch, to go on from there.
+            prefix: The prefix to match. The default matches all keys.
+            after: The ``cursor`` of an earlier watch, to resume from that point.
         """
         if prefix != "":
             commands.check_key("prefix", prefix)
         core, cursor = self._core, checked_cursor(after)
         core.check()
-        new_future = partial(core.promise, "a watch")
+        new_future = partial(core.promise, "watch")
         feed = Feed(core.runtime, core.new_wire(), core.servers, prefix, cursor, new_future)
         core.end_with_us(feed)
         return Watch(self, feed)
 
-    # ── writing ──
+    # ── Writes ──
 
     def put(
         self,
@@ -160,47 +190,80 @@ class Client:
         ttl: float | None = None,
         bound: bool = False,
     ) -> RaftFuture[int]:
-        """Set a key; the result is its revision.
+        """Set a key, and return a future of its new revision.
 
         Args:
-            expect: the revision that it must have, 0 = there is no such key.  Else it fails with a ConflictError.
-            ttl: seconds after which the key goes.
-            bound: it goes when this client does.
+            key: The key to set.
+            value: The new value.
+            expect: Compare-and-set: the revision that the key must have, or 0 if it must not exist.
+            ttl: Seconds after which the key expires.
+            bound: Whether the key is ephemeral, that is, deleted when this client's session ends. Cannot be
+                combined with ``ttl``.
+
+        Raises:
+            ConflictError: Through the future, if the key does not have the expected revision.
         """
         if ttl is not None and bound:
-            raise ConfigError("a key goes after a ttl, or with this client if it is bound: decide for one")
+            raise ConfigError(
+                "ttl and bound=True cannot be combined: a key expires either after a ttl or with the "
+                "client's session"
+            )
         seconds = 0.0 if ttl is None else checked_ttl(ttl, LONGEST_TTL)
         data = commands.write({key: value}, expect=_expected(key, expect), bound=bound or seconds > 0)
         return self._send("put", data, ttl=seconds)
 
     def delete(self, key: str, *, expect: int | None = None) -> RaftFuture[bool]:
-        """Delete a key; the result says whether there was one."""
+        """Delete a key, and return a future of whether it existed.
+
+        Args:
+            key: The key to delete.
+            expect: Compare-and-set: the revision that the key must have, or 0 if it must not exist.
+
+        Raises:
+            ConflictError: Through the future, if the key does not have the expected revision.
+        """
         return self._send("delete", commands.write(deletes=[key], expect=_expected(key, expect)), bool)
 
     def write(
         self, puts: Mapping[str, bytes], deletes: Iterable[str] = (), expect: Mapping[str, int] | None = None
     ) -> RaftFuture[int]:
-        """Put and delete several keys, all or nothing; the result is their revision.
+        """Set and delete several keys atomically, and return a future of the revision of the change.
 
         Args:
-            expect: the revision that each of these must have, 0 = there is no such key.
+            puts: The keys to set, with their values.
+            deletes: The keys to delete.
+            expect: The revision that each listed key must have, or 0 if it must not exist.
+
+        Raises:
+            ConflictError: Through the future, if a key does not have the expected revision.
         """
         return self._send("write", commands.write(puts, deletes, expect))
 
     def add(self, key: str, amount: int = 1) -> RaftFuture[int]:
-        """Add to a number, which is kept as text; the result is the new one.  No key counts as 0."""
+        """Add ``amount`` to a counter atomically, and return a future of the new value.
+
+        The counter is stored as decimal text. A missing key counts as 0.
+        """
         return self._send("add", commands.add(key, amount))
 
     def update(self, key: str, change: Callable[[bytes | None], bytes | None]) -> RaftFuture[int]:
-        """Set the key to ``change(value)``, again if somebody else was faster; the result is its revision.
+        """Replace a key's value with ``change(value)``, and return a future of the new revision.
+
+        The client reads the key and writes it back with compare-and-set. It starts over after a conflict, so
+        ``change`` may be called more than once.
 
         Args:
-            change: is called with None if there is no such key, and returns None to delete it.  It must not wait for
-                futures.
+            key: The key to update.
+            change: A function from the current value to the new one. It receives None if the key does not
+                exist, and returns None to delete it. It runs on one of the client's threads and must not wait
+                for futures.
+
+        Raises:
+            NotAppliedError: Through the future, if every attempt until the timeout had a conflict.
         """
         commands.check_key("key", key)
         if not callable(change):
-            raise ConfigError(f"change={change!r:.80} is no function of the value")
+            raise ConfigError(f"change must be callable, got {change!r:.80}")
         core, deadline = self._core, self._core.deadline()
         promise = core.promise("update")
 
@@ -226,7 +289,10 @@ class Client:
                 promise.finish(revision, error)
             elif core.runtime.now() >= deadline:
                 promise.finish(
-                    None, NotAppliedError(f"others changed {key!r:.200} each time before we could")
+                    None,
+                    NotAppliedError(
+                        f"failed to update {key!r:.200}: every attempt conflicted with another write"
+                    ),
                 )
             else:
                 promise.attempt(read)
@@ -236,48 +302,58 @@ class Client:
         return promise
 
     def mapping(self, prefix: str, codec: Codec | None = None) -> ReplicatedDict:
-        """The keys below ``prefix`` as a dict, with a copy here that is kept up to date.
+        """Return a dict-like view of the keys that start with ``prefix``, backed by a local cache.
 
         Args:
-            codec: how values are written; None = ``Json()``.
+            prefix: The prefix that is added to each key of the mapping.
+            codec: The encoding of the values. Defaults to ``Json()``.
         """
         commands.check_key("prefix", prefix)
         self._core.check()
         return ReplicatedDict(self, self._core, prefix, Json() if codec is None else codec)
 
-    # ── having something alone ──
+    # ── Locks and queues ──
 
     def lock(self, name: str, *, slots: int = 1, note: bytes = b"", timeout: float | None = None) -> Lock:
-        """A lock of the whole cluster, for ``with`` and ``async with``.
+        """Return a distributed lock for use with ``with`` or ``async with``. This call does not acquire it.
 
         Args:
-            slots: how many may have it at a time; the same number everywhere.
-            note: what others see of us while we have it, as for the leader of an election.
-            timeout: seconds to wait for it; None = as long as it takes.
+            name: The name of the lock.
+            slots: The number of concurrent holders; more than 1 makes the lock a semaphore. All clients must
+                pass the same number.
+            note: Data that ``Lock.holders`` shows while this client holds the lock, such as the address of an
+                elected leader.
+            timeout: Seconds to wait for the lock, or None to wait indefinitely.
         """
         self._core.check()
         return Lock(self, self._loans, name, slots, note, timeout)
 
     def queue(self, name: str) -> Queue:
-        """A queue of the whole cluster.  It is there once something is put in."""
+        """Return the distributed work queue called ``name``. The first ``put`` creates it."""
         self._core.check()
         return Queue(self, self._loans, name)
 
-    # ── state machines of one's own ──
+    # ── Custom state machines ──
 
     def apply(self, command: bytes) -> RaftFuture[Any]:
-        """Have the cluster's state machine, whatever it is, apply ``command``; the result is what that returned.
+        """Apply ``command`` to the cluster's state machine, and return a future of the state machine's
+        result.
 
-        That may be None, bool, int, float, str, bytes, list or dict; a tuple arrives as a list.
+        This works with any state machine. The result may be None, a bool, int, float, str, bytes, list or
+        dict; a tuple arrives as a list.
         """
         if not isinstance(command, bytes):
-            raise ConfigError(f"command is {type(command).__name__} and not bytes: encode it")
+            raise ConfigError(f"command must be bytes, got {type(command).__name__}")
         return self._send("apply", command, is_for_any=True)
 
     def call(
         self, method: Callable[Concatenate[Any, P], T], *args: P.args, **kwargs: P.kwargs
     ) -> RaftFuture[T]:
-        """Call a method of the cluster's ``Replicated``, as ``call(Accounts.deposit, "ann", 5)``."""
+        """Call a method of the cluster's ``Replicated`` object, and return a future of its result.
+
+        For example: ``client.call(Accounts.deposit, "ann", 5)``. A command is applied exactly once, and a
+        query is a linearizable read.
+        """
         data = encode_call(method, *args, **kwargs)
         call = getattr(method, MARK)
         if call.kind == "command":
@@ -299,10 +375,14 @@ class Client:
         self._core.send(data, finish, ttl=ttl, is_for_any=is_for_any)
         return promise
 
-    # ── the end ──
+    # ── Shutdown ──
 
     def close(self) -> None:
-        """Finish what is under way, and end: what was lent or bound to this client is free."""
+        """Finish the requests in flight, then close the session and the connections.
+
+        Closing the session releases this client's locks and queue items and deletes its ephemeral keys. On a
+        thread that must not block, such as an event loop's, the client closes in the background.
+        """
         self._finalizer.detach()
         core = self._core
         if core.runtime.must_not_wait() is None:
@@ -311,7 +391,10 @@ class Client:
             core.end()
 
     def leave(self, seconds: float) -> None:
-        """As ``close``, but wait no longer than that: the server in this process stops."""
+        """Close the client like ``close``, but wait at most ``seconds`` for each of its threads.
+
+        A server calls this on its in-process clients when it stops.
+        """
         self._core.close()
         if self._core.runtime.must_not_wait() is None:
             self._core.join(seconds)
@@ -347,11 +430,13 @@ def _expected(key: str, revision: int | None) -> dict[str, int]:
 
 
 def _checked_token(token: Any) -> str | None:
-    # A file that it comes from ends with a line end.
+    # A token that was read from a file usually ends with a newline.
     token = token.strip() if isinstance(token, str) else token
     if token is None or (isinstance(token, str) and token and token.isascii() and token.isprintable()):
         return token
-    raise ConfigError("token is no text of printable ASCII characters")  # it is a secret: not shown
+    raise ConfigError(
+        "token must be a non-empty string of printable ASCII characters"
+    )  # Never show a secret.
 
 
 def _context(tls: Any, runtime: Runtime) -> Callable[[], ssl.SSLContext]:
@@ -365,5 +450,7 @@ def _context(tls: Any, runtime: Runtime) -> Callable[[], ssl.SSLContext]:
             raise ConfigError("tls is a server-side SSLContext: use ssl.create_default_context(cafile=...)")
         return lambda: tls
     if not isinstance(tls, Tls):
-        raise ConfigError(f"tls is {type(tls).__name__} and not a pyraft.transport.Tls or an ssl.SSLContext")
+        raise ConfigError(
+            f"tls must be a pyraft.transport.Tls or an ssl.SSLContext, got {type(tls).__name__}"
+        )
     return Contexts(tls, runtime)

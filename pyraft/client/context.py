@@ -1,4 +1,8 @@
-"""The parts of a client that its threads keep alive: the ``Client`` itself can be forgotten, and ends with them."""
+"""The state that a client's threads share.
+
+The threads refer to the context and never to the ``Client``, so an unreferenced ``Client`` can be garbage
+collected. Its finalizer then stops the threads.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ _LOOK_SECONDS = 5.0
 
 
 class ClientRuntime(ThreadRuntime):
-    """Wakes each caller by itself: the lanes of a server need a thread that looks after them."""
+    """A runtime that wakes each caller directly. A server's wake-up chain needs a thread that a client lacks."""
 
     def caller_signal(self, is_command: bool = False) -> Signal:
         return self.signal()
@@ -41,15 +45,16 @@ class Closeable(Protocol):
 
 
 class Core:
-    """Threads and what they share.  Each begins when it is needed.
+    """A client's threads and shared state. Each thread starts on first use.
 
     Attributes:
-        runtime: where clock and threads come from.
-        timeout: after which every call ends.
-        conversation: what changes something.
-        alarms: calls at their time.
-        changer: runs what users pass to ``update``.
-        is_closed: nothing more is taken.
+        runtime: The source of time, randomness and threads.
+        timeout: The default timeout of a call, in seconds.
+        session: The session through which all writes are sent.
+        timers: The timers that enforce deadlines.
+        updater: The worker that runs the functions passed to ``Client.update``.
+        callbacks: The worker that runs the done callbacks of futures.
+        is_closed: Whether new calls are rejected.
     """
 
     def __init__(
@@ -62,13 +67,13 @@ class Core:
         timeout: float,
         follow: bool,
     ) -> None:
-        """Check the settings; nothing is sent yet.
+        """Validate the settings without contacting a server.
 
         Raises:
-            ConfigError: one of them makes no sense.
+            ConfigError: A setting is invalid.
         """
         if not isinstance(follow, bool):
-            raise ConfigError(f"follow={follow!r:.80} is neither True nor False")
+            raise ConfigError(f"follow must be True or False, got {follow!r:.80}")
         self.runtime = runtime
         self.timeout = _seconds("timeout", timeout, 0.001, LONGEST_TTL)
         self.ttl = checked_ttl(ttl)
@@ -93,24 +98,24 @@ class Core:
         self.is_closed = False
 
     def check(self) -> None:
-        """Raise ForkedProcessError in a forked child, and NotAppliedError once the client is closed."""
+        """Raise ``ForkedProcessError`` in a forked child, or ``NotAppliedError`` if the client is closed."""
         self.check_process()
         self._check_open()
 
     def _check_open(self) -> None:
         if self.is_closed:
-            raise NotAppliedError("this client is closed: make another one")
+            raise NotAppliedError("the client is closed; create a new one")
 
     def check_process(self) -> None:
-        """Raise ForkedProcessError in a forked child."""
+        """Raise ``ForkedProcessError`` in a forked child."""
         self._guard.check("the client")
 
     def promise(self, what: str) -> Promise[Any]:
-        """A future for the program; ``what`` is for people."""
+        """Return a future for the application. ``description`` names the operation in log messages."""
         return Promise(self.runtime, self.callbacks, what)
 
     def deadline(self, timeout: float | None = None) -> float:
-        """When a call ends that begins now."""
+        """Return the deadline of a call that starts now."""
         return self.runtime.now() + (self.timeout if timeout is None else timeout)
 
     def send(
@@ -123,21 +128,22 @@ class Core:
         late: Callable[[Any], None] | None = None,
         is_for_any: bool = False,
     ) -> None:
-        """Have the cluster apply ``data``, and call ``done`` with the value or the error.
+        """Submit the command ``data``, and call ``done`` with its result or error.
 
-        Args:
-            is_for_any: it is for whatever state machine there is; else for a Store.
+        See ``Command`` for the other arguments.
         """
         self.check()
         deadline = self.deadline() if deadline is None else deadline
         self.conversation.send(Command(data, deadline, done, ttl=ttl, late=late, is_for_any=is_for_any))
 
     def read(self, read: list[Any], max_age: float, done: Done, deadline: float | None = None) -> None:
-        """Have a server answer a question."""
+        """Submit a read, and call ``done`` with its result or error."""
         self.check()
-        is_local = max_age == float("inf")  # needs no majority, and must not stand behind those that do
+        # Local reads have their own reader, so that they never queue behind reads that wait for a quorum.
+        is_local = max_age == float("inf")
         with self._lock:
-            self._check_open()  # again: ``close`` ends the readers that are there then
+            # Check again under the lock: ``close`` stops only the readers that exist when it runs.
+            self._check_open()
             reader = self._readers.get(is_local)
             if reader is None:
                 reader = Reader(self.runtime, self._new_wire(), self.servers, self.alarms)
@@ -145,8 +151,8 @@ class Core:
         reader.ask(Reading(read, max_age, self.deadline() if deadline is None else deadline, done))
 
     def end_with_us(self, listener: Closeable) -> None:
-        """Stop it when the client is closed, or at once if it is."""
-        self.alarms.start()  # for the end, should the client be forgotten
+        """Close ``listener`` when the client closes, or immediately if it is already closed."""
+        self.alarms.start()  # The finalizer of an unreferenced client needs the timer thread to be running.
         with self._lock:
             self._listeners.add(listener)
             is_closed = self.is_closed
@@ -154,30 +160,35 @@ class Core:
             listener.close()
 
     def new_wire(self) -> Wire:
-        """One more connection."""
+        """Return a new transport, which has its own connection."""
         return self._new_wire()
 
-    # ── the end ──
+    # ── Shutdown ──
 
     def will_go_on(self, promise: Promise[Any]) -> None:
-        """It takes several steps, and all are to be taken before the client ends.  Call it after the first one."""
+        """Register a multi-step operation that must complete before the client closes.
+
+        Call this after submitting the first step.
+        """
         with self._lock:
             self._chains.add(promise)
 
     def finish_chains(self) -> None:
-        """Wait until they are; but no longer than for one, should a function of the program's not return."""
+        """Wait for the multi-step operations, but for only one timeout in total: a user function may never
+        return.
+        """
         if self.is_closed or self._guard.is_child:
             return
-        with self._lock:  # not while they are waited for
+        with self._lock:  # Copy the set, so that the lock is not held while waiting.
             chains = [*self._chains]
         until = self.deadline(self.timeout + 1.0)
         for promise in chains:
             promise.wait(max(until - self.runtime.now(), 0.0))
 
     def close(self) -> None:
-        """Take nothing more; what is under way is finished.  Any thread; returns at once."""
+        """Reject new calls and let those in flight finish. Thread-safe and non-blocking."""
         if self._guard.is_child or self.is_closed:
-            return  # a child's connections are its parent's
+            return  # A forked child shares its connections with the parent.
         with self._lock:
             self.is_closed = True
             readers, listeners = [*self._readers.values()], [*self._listeners]
@@ -188,7 +199,7 @@ class Core:
             reader.close()
 
     def join(self, patience: float | None = None) -> None:
-        """Wait until all is finished, and end the rest."""
+        """Wait for the requests in flight, then stop the remaining threads."""
         if self._guard.is_child:
             return
         patience = self.timeout + 5.0 if patience is None else patience
@@ -201,56 +212,59 @@ class Core:
         self.alarms.stop()
 
     def forget(self) -> None:
-        """The client was forgotten, and all that needs it, as what is lent.  Takes no lock."""
+        """Schedule the shutdown of a client that was garbage collected, together with its grants and watches.
+
+        This runs in a finalizer, so it must not take a lock.
+        """
         self.alarms.soon(self.end)
 
     def end(self) -> None:
-        """Close the client on a thread that waits for it."""
+        """Close the client on a new thread."""
         if not self._guard.is_child and not self.is_closed:
             self.runtime.spawn_for_program("pyraft-client-end", self.finish)
 
     def finish(self) -> None:
-        """Close the client, and wait for it."""
+        """Close the client, and wait until its requests have finished."""
         self.finish_chains()
         self.close()
         self.join()
 
-    # ── members ──
+    # ── Session events and member discovery ──
 
     def _session_lives(self) -> None:
         for tell in self.on_life:
-            run_safely(tell)  # else nothing would be sent any more
+            run_safely(tell)  # An exception would kill the session thread.
 
     def _session_ended(self, session: int) -> None:
         for tell in self.on_end:
             run_safely(partial(tell, session))
 
     def _look(self, place: Place) -> None:
-        """Learn where the other members are."""
+        """Fetch the member list from ``endpoint``, and update the endpoint pool."""
         wire = self._new_wire()
         try:
             reply = wire.ask(place, Question("GET", "/v1/members?timeout=1"), _LOOK_SECONDS)
             if not self.servers.note_members(reply.headers.get("pyraft-members")):
-                self.servers.look_soon()  # that one is behind, or was removed
+                self.servers.look_soon()  # The server is lagging or was removed.
             elif reply.status == 200:
                 members = json.loads(reply.body).get("members")
                 self.servers.learn(self._meeting.without_strangers(members, wire))
         except TransportError:
             self.servers.look_soon()
         except (ValueError, AttributeError):
-            pass  # it is asked for again
+            pass  # The response is malformed; a later discovery tries again.
         finally:
             wire.close()
 
 
 def checked_ttl(ttl: Any, most: float = _LONGEST_TTL) -> float:
-    """``ttl`` in seconds.
+    """Validate ``ttl`` and return it in seconds.
 
     Args:
-        most: a client has less than a key.
+        maximum: The upper limit, which is lower for a session than for a key.
 
     Raises:
-        ConfigError: it is none that servers take.
+        ConfigError: ``ttl`` is not a number in the range that servers accept.
     """
     return _seconds("ttl", ttl, _LEAST_TTL, most)
 
@@ -261,5 +275,5 @@ def _seconds(name: str, value: Any, least: float, most: float) -> float:
     except RaftError:
         seconds = None
     if not seconds or not least <= seconds <= most:
-        raise ConfigError(f"{name}={value!r:.80} is no number of seconds from {least:g} to {most:.10g}")
+        raise ConfigError(f"{name} must be between {least:g} and {most:.10g} seconds, got {value!r:.80}")
     return seconds

@@ -1,7 +1,4 @@
-"""The futures of a client.
-
-Threads of a client that begin when there is something for them to do.
-"""
+"""The client's futures, and the lazily started threads that run its callbacks and timers."""
 
 from __future__ import annotations
 
@@ -25,24 +22,29 @@ Call = Callable[[], Any]
 
 
 class Promise(RaftFuture[T]):
-    """What will become of a call.  A failure that nobody looks at is logged."""
+    """The future of a client call. An error that the application never retrieves is logged."""
 
     def __init__(self, runtime: Runtime, teller: Worker, what: str) -> None:
-        """``teller`` runs the callbacks, which may wait for other futures; ``what`` is for people."""
+        """Create a future.
+
+        Args:
+            callback_worker: Runs the done callbacks, which may wait for other futures.
+            description: Names the operation in log messages.
+        """
         super().__init__(runtime)
         self._teller = teller
         self._what = what
         self._is_read = False
 
     def finish(self, value: Any, error: BaseException | None = None) -> None:
-        """Finish, unless it is done."""
+        """Set the result, or ``error`` if one is given. Do nothing if the future is already done."""
         if error is None:
             self.try_set_result(value)
         else:
             self.try_set_exception(error)
 
     def follow(self, change: Callable[[Any], T]) -> Callable[[Any, BaseException | None], None]:
-        """What finishes this one with the changed value, or with the error of either."""
+        """Return a callback that completes this future with ``transform(value)``, or with any error."""
 
         def finish(value: Any, error: BaseException | None) -> None:
             if error is None:
@@ -55,7 +57,7 @@ class Promise(RaftFuture[T]):
         return finish
 
     def guard(self, take: Callable[[Any], None]) -> Callable[[Any, BaseException | None], None]:
-        """What hands a value to ``take``, and finishes this one with any error."""
+        """Return a callback that passes a result to ``next_step``, and fails this future on any error."""
 
         def done(value: Any, error: BaseException | None) -> None:
             if error is None:
@@ -66,14 +68,14 @@ class Promise(RaftFuture[T]):
         return done
 
     def attempt(self, call: Callable[[], None]) -> None:
-        """Make ``call``, and finish with what it raises."""
+        """Run ``call``, and fail this future if it raises."""
         try:
             call()
         except Exception as error:
             self.finish(None, error)
 
     def wait(self, timeout: float) -> None:
-        """Until it is done, or time is over; whatever came of it counts as not looked at."""
+        """Wait up to ``timeout`` seconds for completion, without marking the outcome as retrieved."""
         try:
             self._wait(timeout)
         except TimeoutError:
@@ -82,7 +84,8 @@ class Promise(RaftFuture[T]):
     def _tell_watchers(self, run_callbacks: bool) -> None:
         super()._tell_watchers(False)
         if run_callbacks and "_callbacks" in self.__dict__:
-            # Safely: a machine may have no thread for them, and who finishes this has others to finish.
+            # Starting the callback thread may fail, and the calling thread still has other futures to
+            # complete.
             run_safely(partial(self._teller.put, self.run_callbacks))
 
     def _note_reading(self) -> None:
@@ -91,14 +94,16 @@ class Promise(RaftFuture[T]):
 
     def __del__(self) -> None:
         if self._is_done and self._exception is not None and not self._is_read:
-            _log.warning("%s failed, and nobody looked at it: %r", self._what, self._exception)
+            _log.warning("%s failed, and its error was never retrieved: %r", self._what, self._exception)
 
 
 class Worker:
-    """Makes calls one after the other, on a thread of its own."""
+    """A thread that runs submitted calls in order. It starts on first use."""
 
     def __init__(self, runtime: Runtime, name: str, may_wait: bool = False) -> None:
-        """``may_wait``: the calls are the program's own, and may wait for the client's futures."""
+        """Create a worker. Set ``may_wait`` if it runs application code, which may wait for the client's
+        futures.
+        """
         self._runtime = runtime
         self._name = name
         self._may_wait = may_wait
@@ -108,13 +113,13 @@ class Worker:
         self._is_over = False
 
     def put(self, call: Call) -> None:
-        """Have ``call`` made soon.  Any thread; never blocks."""
+        """Submit ``call``. Thread-safe and non-blocking."""
         self._inbox.put(call)
         if self._task is None:
             self._start()
 
     def stop(self) -> None:
-        """End once everything that was put before is done; what comes later is done by whoever puts it."""
+        """Stop after the calls submitted so far. Later calls run on the thread that submits them."""
         with self._lock:
             self._is_over = True
             has_thread = self._task is not None
@@ -124,7 +129,7 @@ class Worker:
             self._inbox.close(_dispose)
 
     def join(self, timeout: float) -> None:
-        """Wait for the end."""
+        """Wait for the thread to exit."""
         if self._task is not None:
             self._task.join(timeout)
 
@@ -146,7 +151,9 @@ def _dispose(call: Call | None) -> None:
 
 
 class Alarms:
-    """Makes calls at their time, whatever else stands still.  They must not block."""
+    """A dedicated timer thread, so that deadlines fire even while other threads are blocked. Calls must not
+    block.
+    """
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -158,7 +165,7 @@ class Alarms:
         self._is_over = False
 
     def at(self, when: float, call: Call) -> None:
-        """Make ``call`` at ``when``, an instant of ``Runtime.now``.  Any thread."""
+        """Schedule ``call`` for the time ``when`` on ``Runtime.now``. Thread-safe."""
         with self._lock:
             heappush(self._heap, (when, next(self._numbers), call))
             is_first = self._heap[0][2] is call
@@ -167,17 +174,20 @@ class Alarms:
             self._inbox.put(True)
 
     def start(self) -> None:
-        """Be ready for ``soon``."""
+        """Start the thread, which ``call_soon`` does not do."""
         with self._lock:
             if self._task is None and not self._is_over:
                 self._task = self._runtime.spawn("pyraft-client-alarms", self._run)
 
     def soon(self, call: Call) -> None:
-        """Make ``call`` if this was ever started.  Takes no lock: the garbage collector may come in any."""
+        """Schedule ``call`` to run immediately, provided that the thread was started.
+
+        This takes no lock, because the garbage collector may call it while any lock is held.
+        """
         self._inbox.put(call)
 
     def stop(self) -> None:
-        """Make no more calls."""
+        """Stop the thread and discard the pending timers."""
         with self._lock:
             self._is_over = True
         self._inbox.put(True)
@@ -197,8 +207,8 @@ class Alarms:
 
 
 def run_safely(call: Call) -> None:
-    """Make ``call``; what it raises is logged, and this thread goes on."""
+    """Run ``call``, and log any exception instead of propagating it."""
     try:
         call()
     except BaseException:
-        _log.exception("a call on a client's thread raised; nobody else is affected call=%r", call)
+        _log.exception("a callback raised on a client thread; other calls are not affected call=%r", call)

@@ -1,7 +1,8 @@
-"""Commands on their way: in order, each with its number, until it is answered or its time is over.
+"""The ordered queue of a client's commands that have neither completed nor timed out.
 
-Who waits for a command is told once.  A number that was sent is used up: if nobody waits for it any more, a command
-that changes nothing takes its place, so that those behind it can be applied.
+Commands have consecutive sequence numbers, and the cluster applies them only in that order. A number that may
+have reached a server cannot be reused or skipped. If its command times out, a no-op is sent under the same
+number, so that later commands can still be applied.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 MOST_COMMANDS = 1024
 MOST_BYTES = 1 << 20
-"""In one request; a single command may be larger."""
+"""The size limit of a batch. A single command may exceed it."""
 _MOST_WAITING = 100_000
 _MOST_WAITING_BYTES = 256 << 20
 _NOTHING = commands.write()
@@ -41,7 +42,7 @@ Done = Callable[[Any, BaseException | None], None]
 
 
 class Command:
-    """Bytes for the state machine, and who waits for their answer."""
+    """A command for the state machine, with its callbacks and delivery state."""
 
     __slots__ = (
         "data",
@@ -71,16 +72,19 @@ class Command:
         is_for_any: bool = False,
         session: str = "",
     ) -> None:
-        """Make one.
+        """Create a command.
 
         Args:
-            done: called with the value or with the error, on a thread that it must not hold up; once, if there is a
-                deadline.
-            ttl: what it binds belongs to a session of its own, that ends after so many seconds.
-            late: called with the value if that comes after ``done`` was told of a timeout; it undoes what was done.
-            until: so long the end of the client waits for it, if it has no deadline.
-            is_for_any: it is for whatever state machine there is; else for a Store.
-            session: the address of the only one in which it means something; empty = any.
+            done: Called with the result or the error; it must not block. It is called exactly once if the
+                command has a deadline.
+            ttl: If set, the command's ephemeral keys belong to a separate session that expires after this
+                many seconds.
+            on_late_result: Called with a result that arrives after ``done`` has reported a timeout, to undo
+                the command.
+            flush_until: For a command without a deadline, the time until which closing the client waits for
+                it.
+            any_state_machine: Whether the command suits any state machine. Otherwise it requires a ``Store``.
+            session: The path of the only session in which the command is valid, or empty for any session.
         """
         self.data = data
         self.deadline = deadline
@@ -91,19 +95,19 @@ class Command:
         self.is_for_any = is_for_any
         self.session = session
         self.number = 0
-        self.span: SpanContext | None = None  # for tracing
-        self.is_open = False  # it may have been applied, or may still be
+        self.span: SpanContext | None = None
+        self.is_open = False  # Whether an earlier attempt may have been applied, or may still be.
         self.is_under_way = False
         self.is_told = False
 
 
 class Outbox:
-    """All commands of a client that were not answered yet.  Any thread, but where it says otherwise."""
+    """A client's pending commands. Thread-safe, except for the methods reserved for the session thread."""
 
     def __init__(self, runtime: Runtime, alarms: Alarms) -> None:
-        self.trouble = ""  # the latest since a server answered, for the texts of errors
-        self.has_store = True  # the cluster's state machine is one
-        self.session = ""  # the address of the one that is open
+        self.trouble = ""  # The last error since a successful response, for error messages.
+        self.has_store = True  # Whether the cluster's state machine is a ``Store``.
+        self.session = ""  # The path of the open session.
         self._runtime = runtime
         self._alarms = alarms
         self._lock = runtime.lock()
@@ -114,10 +118,13 @@ class Outbox:
         self._alarm_at = inf
 
     def put(self, command: Command) -> None:
-        """Take in a command.  One without a deadline always: it gives back what nobody else could have otherwise.
+        """Queue a command.
+
+        A command without a deadline is always accepted, because it releases a grant that would otherwise
+        block other clients.
 
         Raises:
-            NotAppliedError: too many wait.
+            NotAppliedError: Too many commands are pending.
         """
         size = len(command.data)
         with self._lock:
@@ -125,8 +132,8 @@ class Outbox:
                 len(self._waiting) >= _MOST_WAITING or self._bytes + size > _MOST_WAITING_BYTES
             ):
                 raise NotAppliedError(
-                    f"{len(self._waiting)} commands of this client wait already, and it was not taken: wait for "
-                    f"some of their futures first. {self.trouble}"
+                    f"command rejected: this client already has {len(self._waiting)} pending commands. Wait "
+                    f"for some of them to complete. {self.trouble}"
                 )
             self._waiting.append(command)
             self._bytes += size
@@ -138,7 +145,9 @@ class Outbox:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody waits for anything; what else gives back loans is not needed once the session ends."""
+        """Whether no caller is waiting. Releases that no caller waits for do not count: closing the session
+        has the same effect.
+        """
         now = self._runtime.now()
         with self._lock:
             return all(
@@ -147,7 +156,9 @@ class Outbox:
             )
 
     def needs_session(self) -> bool:
-        """Whether there is one that was never sent; those of an earlier session are told that it is over."""
+        """Return whether an unsent command needs a session, after failing leading commands whose session has
+        ended.
+        """
         over = []
         with self._lock:
             while self._waiting and (self._waiting[0].is_told or self._is_too_late(self._waiting[0])):
@@ -159,18 +170,20 @@ class Outbox:
         return is_needed
 
     def _is_too_late(self, command: Command) -> bool:
-        """Whether it is of a session that is over: in another one, or another cluster, it would hit something else."""
+        """Return whether the command's session has ended. In another session or cluster, it could affect the
+        wrong grant.
+        """
         return command.session not in ("", self.session)
 
     @property
     def next_number(self) -> int:
-        """That of the next command; if none is under way, all before it were applied."""
+        """The next sequence number. If no command is in flight, all lower numbers have been applied."""
         return self._next
 
-    # ── for the thread that sends ──
+    # ── Session thread only ──
 
     def next_batch(self, most_command_bytes: int) -> list[Command]:
-        """What is to be sent next, with numbers; those of before are among them."""
+        """Assign sequence numbers and return the next batch, which starts with the commands to be retried."""
         refused = []
         with self._lock:
             for command in self._numbered:
@@ -201,25 +214,33 @@ class Outbox:
                 error = SessionEndedError()
             elif not self.has_store and not command.is_for_any:
                 error = UnsupportedProtocolError(
-                    "the cluster has a state machine of its own, and no keys, locks or queues: use call() or apply()"
+                    "the cluster runs a custom state machine without keys, locks or queues; use call() or "
+                    "apply()"
                 )
             else:
-                text = f"the command has {len(command.data)} bytes, and the servers take {most_command_bytes} at most"
-                error = CommandTooLargeError(f"{text}: divide it")
+                text = (
+                    f"the command has {len(command.data)} bytes, but the servers accept at most "
+                    f"{most_command_bytes}"
+                )
+                error = CommandTooLargeError(f"{text}; split it into smaller commands")
             self.tell(command, None, error)
         return batch
 
     def begin(self, batch: Sequence[Command]) -> bool:
-        """Whether ``batch`` may be sent now; then all of it may get through."""
+        """Mark ``batch`` as in flight and return True, or return False if it must no longer be sent."""
         with self._lock:
             if any(command.is_told and command.data is not _NOTHING for command in batch):
-                return False  # its caller heard that it was not applied
+                return False  # The caller may have been notified that the command was not applied.
             for command in batch:
                 command.is_under_way = True
             return True
 
     def end(self, batch: Sequence[Command], is_known: bool) -> None:
-        """The attempt is over.  ``is_known``: nothing of it was applied, or ever will be."""
+        """Finish an attempt, and requeue the trailing commands that cannot have been applied.
+
+        Args:
+            is_not_applied: Whether it is certain that no command of this attempt was or will be applied.
+        """
         with self._lock:
             for command in batch:
                 command.is_open |= command.is_under_way and not is_known
@@ -231,10 +252,11 @@ class Outbox:
                 self._bytes += len(command.data)
 
     def answer(self, batch: Sequence[Command], answers: Sequence[bytes]) -> None:
-        """The first commands of ``batch`` were answered so."""
+        """Complete the leading commands of ``batch`` with their encoded results."""
         for command, answer in zip(batch, answers, strict=False):
             value, error = outcome_of(answer)
-            if isinstance(error, NotAppliedError):  # out of order, or too many: it is sent again
+            # The command was out of order or over a limit, and will be retried.
+            if isinstance(error, NotAppliedError):
                 self.trouble = str(error)
                 return
             with self._lock:
@@ -243,11 +265,12 @@ class Outbox:
                 run_safely(partial(command.late, value))
 
     def refuse(self, batch: Sequence[Command], error: RaftError, may_change: bool = False) -> None:
-        """The servers will not take ``batch``.
+        """Fail the commands in ``batch`` after a final rejection.
 
         Args:
-            may_change: they may let us in again, and know our session then.  What gives back loans is sent until it is
-                answered, or others would wait for them as long as we live.
+            is_denial: Whether the servers denied access. They may grant it again while the session is still
+                alive, so releases stay queued. Otherwise other clients would wait for those grants for as
+                long as the session lasts.
         """
         for command in batch:
             heard = _unknown(command, str(error)) if command.is_open else error
@@ -258,7 +281,7 @@ class Outbox:
                 self.tell(command, None, heard)
 
     def leave_session(self, error: RaftError) -> None:
-        """The session is over: those that may have got through fail with ``error``, and the others go with the next."""
+        """Fail the commands that may have reached the ended session. The others are sent in the next session."""
         with self._lock:
             over = [*self._numbered]
             self._numbered.clear()
@@ -268,7 +291,7 @@ class Outbox:
             self.tell(command, None, error)
 
     def refuse_waiting(self, error: RaftError) -> None:
-        """There will be no session for those that wait."""
+        """Fail all unsent commands, because no session can be opened for them."""
         with self._lock:
             refused = [*self._waiting]
             self._waiting.clear()
@@ -278,27 +301,29 @@ class Outbox:
 
     @property
     def has_hole(self) -> bool:
-        """Whether a number was sent whose command is not to be sent again, and nothing can take its place."""
+        """Whether a sequence number is in use by a command that can be neither retried nor replaced with a
+        no-op.
+        """
         with self._lock:
             return any(command.is_told and not self._can_replace(command) for command in self._numbered)
 
     def _can_replace(self, command: Command) -> bool:
-        """Whether the command that changes nothing can take its place."""
+        """Return whether a no-op can be sent under the command's sequence number."""
         return self.has_store and _is_of_store(command.data)
 
-    # ── telling ──
+    # ── Completion ──
 
     def tell(self, command: Command, value: Any, error: BaseException | None) -> bool:
-        """Tell who waits for ``command``, unless that was done; return whether it was not."""
+        """Report the outcome of ``command`` to its caller. Return False if an outcome was already reported."""
         with self._lock:
             if command.is_told:
                 return False
             command.is_told = True
-        run_safely(partial(command.done, value, error))  # else nothing would be sent any more
+        run_safely(partial(command.done, value, error))  # An exception would kill the session thread.
         return True
 
     def _expire(self) -> None:
-        """End those whose time is over, and come again for the next one."""
+        """Fail the commands whose deadline has passed, and set a timer for the next deadline."""
         now = self._runtime.now()
         with self._lock:
             alive = [command for command in (*self._numbered, *self._waiting) if not command.is_told]
@@ -324,13 +349,14 @@ def _is_of_store(data: bytes) -> bool:
 def _unknown(command: Command, why: str) -> OutcomeUnknownError:
     if command.late is not None:
         return OutcomeUnknownError(
-            f"no answer came in time. If one comes later, what it brings is given back: ask again. {why}"
+            "the request did not complete in time. It is safe to retry, because a late grant is released "
+            f"automatically. {why}"
         )
     return OutcomeUnknownError(
-        f"no answer came in time, and the command may have been applied, or may still be: read the state before you "
-        f"repeat it. {why}"
+        "the command did not complete in time, and may have been applied or may still be. Read the state "
+        f"before retrying. {why}"
     )
 
 
 def _not_applied(why: str) -> NotAppliedError:
-    return NotAppliedError(f"no server took the command in time, and nothing was changed. {why}")
+    return NotAppliedError(f"no server accepted the command in time, and nothing was changed. {why}")

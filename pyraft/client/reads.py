@@ -1,4 +1,4 @@
-"""Questions that change nothing: what waits goes together, to whichever server answers."""
+"""The read path of a client. Pending reads are batched and sent to any server that responds."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ if TYPE_CHECKING:
 
 _MOST_TOGETHER = 1024
 _MOST_BYTES = 1 << 20
-"""In one request; a single question may be larger."""
+"""The size limit of a batch. A single read may exceed it."""
 _MOST_WAITING = 100_000
 _LEAST_PATIENCE = 1.0
 _LONGEST_PATIENCE = 30.0
 _GRACE = 0.5
 _FOR_EVER = 1e18
-"""Seconds: no answer is so old."""
+"""A ``max_age`` of at least this many seconds is treated as infinite."""
 
 
 class Reading:
-    """A question, how old the answer may be, and who waits for it."""
+    """A read with its staleness limit, deadline and callback."""
 
     __slots__ = ("deadline", "done", "is_told", "max_age", "read", "size")
 
@@ -45,7 +45,7 @@ class Reading:
 
 
 class Reader:
-    """Asks on a thread of its own."""
+    """A thread that sends batches of reads and retries them until their deadlines."""
 
     def __init__(self, runtime: Runtime, wire: Wire, servers: Servers, alarms: Alarms) -> None:
         self._runtime = runtime
@@ -61,20 +61,21 @@ class Reader:
         self._is_closing = False
         self._retry = RetryPolicy(servers, runtime, "client-reads")
         self._patience = Patience(_LEAST_PATIENCE, _LONGEST_PATIENCE, runtime)
-        self._trouble = ""  # the latest since a server answered
+        self._trouble = ""  # The last error since a successful response.
 
     def ask(self, reading: Reading) -> None:
-        """Have it answered.  Any thread.
+        """Queue a read. Thread-safe.
 
         Raises:
-            NotAppliedError: the client is closed, or too many wait.
+            NotAppliedError: The client is closed, or too many reads are pending.
         """
         with self._lock:
             if self._is_closing:
-                raise NotAppliedError("this client is closed: make another one")
+                raise NotAppliedError("the client is closed; create a new one")
             if len(self._waiting) >= _MOST_WAITING:
                 raise NotAppliedError(
-                    f"{_MOST_WAITING} reads of this client wait already: wait for some of them"
+                    f"read rejected: this client already has {_MOST_WAITING} pending reads. Wait for some "
+                    "of them to complete"
                 )
             self._waiting.append(reading)
             is_earlier = reading.deadline < self._alarm_at
@@ -87,7 +88,7 @@ class Reader:
         self._news.poke()
 
     def close(self) -> None:
-        """Answer what waits, and end.  Any thread; returns at once."""
+        """Stop the thread once the pending reads finish. Thread-safe and non-blocking."""
         with self._lock:
             self._is_closing = True
             is_needed = any(not reading.is_told for reading in self._waiting)
@@ -96,14 +97,18 @@ class Reader:
         self._news.poke()
 
     def join(self, timeout: float | None) -> None:
-        """Wait for the end.  Who has no answer by then gets none: nobody looks after his time any more."""
+        """Wait for the thread to exit. Reads still pending after ``timeout`` fail now, because their timers
+        are about to stop.
+        """
         if self._task is None or self._task.join(timeout):
             return
         with self._lock:
             waiting = [*self._waiting]
         for reading in waiting:
             self._tell(
-                reading, None, ReadTimeoutError(f"the client ended before anybody answered. {self._trouble}")
+                reading,
+                None,
+                ReadTimeoutError(f"the client was closed before a server responded. {self._trouble}"),
             )
         self._wire.interrupt()
 
@@ -112,13 +117,14 @@ class Reader:
             self._news.clear()
             while batch := self._next_batch():
                 self._ask(batch)
-            if self._is_closing and not self._next_batch():  # in this order: from then on nothing comes
+            # Read the flag first: once it is set, no more reads can be queued.
+            if self._is_closing and not self._next_batch():
                 break
             self._inbox.take()
         self._wire.close()
 
     def _next_batch(self) -> list[Reading]:
-        """The oldest, with those behind that are content with the same."""
+        """Return the oldest pending read and those directly after it that have the same ``max_age``."""
         with self._lock:
             while self._waiting and self._waiting[0].is_told:
                 self._waiting.popleft()
@@ -138,9 +144,10 @@ class Reader:
     def _ask(self, batch: list[Reading]) -> None:
         place = self._retry.place
         left = batch[0].deadline - self._runtime.now()
-        seconds = self._patience.begin(left / 3)  # others get their turn before that
+        seconds = self._patience.begin(left / 3)  # Leave time to try other servers before the deadline.
         longest = seconds + _GRACE
-        if any(reading.read[0] == "query" for reading in batch):  # code of the program's own answers it
+        # A query runs application code, which may be slow.
+        if any(reading.read[0] == "query" for reading in batch):
             longest = max(longest, left / 2)
         body = pack([1, float(batch[0].max_age), self._servers.seen, [reading.read for reading in batch]])
         question = Question("POST", f"/v1/read?timeout={seconds:.3f}", body)
@@ -151,7 +158,7 @@ class Reader:
                 self._take_refusal(place, reply, batch)
                 return
             _, index, answers, *_ = retry.fields_of(place, reply, 3)
-        except Exception as error:  # whatever it is: this thread goes on
+        except Exception as error:  # No error may kill the reader thread.
             if isinstance(error, TransportError):
                 self._patience.miss()
                 self._retry.record_unreachable(place)
@@ -165,7 +172,7 @@ class Reader:
         for reading, answer in zip(batch, answers, strict=False):
             self._tell(reading, *retry.outcome_of(answer))
         if not answers:
-            self._go_on_elsewhere(NotAppliedError(f"{place} answered nothing"))
+            self._go_on_elsewhere(NotAppliedError(f"{place} returned no results"))
 
     def _take_refusal(self, place: Place, reply: Reply, batch: list[Reading]) -> None:
         error = error_of(place, reply)
@@ -196,19 +203,19 @@ class Reader:
             self._alarm_at = min((one.deadline for one in alive if one.deadline > now), default=inf)
             next_at = self._alarm_at
         for reading in over:
-            reading.done(
-                None, ReadTimeoutError(f"nobody answered in time, and nothing has changed. {self._trouble}")
-            )
+            reading.done(None, ReadTimeoutError(f"the read timed out. {self._trouble}"))
         if next_at < inf:
             self._alarms.at(next_at, self._expire)
 
 
 def checked_max_age(max_age: Any) -> float:
-    """``max_age`` in seconds.
+    """Validate ``max_age`` and return it in seconds.
 
     Raises:
-        ConfigError: it is none.
+        ConfigError: ``max_age`` is not a non-negative number.
     """
     if isinstance(max_age, bool) or not isinstance(max_age, int | float) or not max_age >= 0:
-        raise ConfigError(f"max_age={max_age!r:.80} is no number of seconds: use 0 or more, or math.inf")
+        raise ConfigError(
+            f"max_age must be a non-negative number of seconds or math.inf, got {max_age!r:.80}"
+        )
     return float(max_age) if max_age < _FOR_EVER else inf

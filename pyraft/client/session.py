@@ -1,6 +1,7 @@
-"""A client's session: commands go to the cluster in order and count once, whatever happens on the way.
+"""A client's session, which applies commands in order and exactly once despite failures and retries.
 
-One thread, no socket and no clock of its own: it asks a ``Wire``, and takes its time from a ``Runtime``.
+The session runs on one thread. It does all I/O through an ``HttpTransport`` and reads the time from a
+``Runtime``, so it can run in the simulator.
 """
 
 from __future__ import annotations
@@ -33,26 +34,26 @@ if TYPE_CHECKING:
     from .futures import Alarms
 
 _CLOCKS_AGREE = 0.95
-"""So much of the ttl is ours: clocks may run so much slower than the servers'."""
+"""The fraction of the ttl that the client relies on, because its clock may run slower than the servers'."""
 _SIGNS = 5
-"""In one ttl."""
 _LEAST_PATIENCE = 0.5
 _LONGEST_PATIENCE = 30.0
 _GRACE = 0.5
-"""Seconds for the way back, when a server has used up its time."""
+"""Seconds allowed for the response to arrive after the server's own timeout has expired."""
 _FAREWELL_SECONDS = 1.0
 _ENDED = (200, 204, 410)
 _NO_HEADERS: Mapping[str, str] = {}
 
 
 class Conversation:
-    """What a client says that changes something.
+    """The write path of a client. It opens sessions, keeps them alive, and sends commands through them.
 
     Attributes:
-        session: its id; 0 = none is open.
-        session_ttl: with which it was opened; no other session's is the same, of another cluster's neither.
-        address: where servers have it, which is as unique.
-        alive_until: until then nobody else can have what was lent to this session; by ``Runtime.through_sleep``.
+        id: The id of the open session, or 0 if there is none.
+        session_ttl: The ttl with which the session was opened. It is unique, even across clusters.
+        path: The session's URL path, which includes the ttl and is therefore unique too.
+        alive_until: The time on ``Runtime.through_sleep`` before which the session cannot expire, so no other
+            client can receive its grants.
     """
 
     def __init__(
@@ -65,11 +66,11 @@ class Conversation:
         on_life: Callable[[], None],
         on_end: Callable[[int], None],
     ) -> None:
-        """Nothing is sent before there is a command.
+        """Create the session object. Nothing is sent before the first command.
 
         Args:
-            on_life: called when servers have said that the session lives.  Neither may block.
-            on_end: called with the id of one that is over.
+            on_alive: Called whenever the cluster confirms that the session is alive. It must not block.
+            on_end: Called with the id of a session that has ended. It must not block.
         """
         self.session = 0
         self.address = ""
@@ -94,15 +95,15 @@ class Conversation:
         self._must_sign = False
         self._is_over = False
         self._most_command_bytes = 0
-        self._to_end: list[str] = []  # their addresses
+        self._to_end: list[str] = []  # The paths of abandoned sessions that must still be closed.
         tracer = find_tracer()
         self._tracing = None if tracer is None else ClientTracing(tracer)
 
     def send(self, command: Command) -> None:
-        """Have the cluster apply ``command``.  Any thread.
+        """Queue ``command`` for sending. Thread-safe.
 
         Raises:
-            NotAppliedError: the client is closed, or too many commands wait.
+            NotAppliedError: The client is closed, or too many commands are pending.
         """
         if self._is_closing:
             raise _closed()
@@ -112,11 +113,12 @@ class Conversation:
         if self._task is None:
             self._start()
         self._news.poke()
-        if self._is_over:  # the thread may have looked before we came
+        # The thread may have drained the outbox for the last time before the command was added.
+        if self._is_over:
             self._outbox.refuse_waiting(_closed())
 
     def say_something(self) -> None:
-        """Find out soon whether the session lives.  Any thread."""
+        """Request an early keepalive to find out whether the session is alive. Thread-safe."""
         self._must_sign = True
         self._news.poke()
 
@@ -126,23 +128,25 @@ class Conversation:
                 self._task = self._runtime.spawn("pyraft-client-commands", self._run)
 
     def close(self) -> None:
-        """Take no more commands, and end the session once all are done.  Any thread; returns at once."""
+        """Reject new commands, and close the session once the pending ones finish. Thread-safe and
+        non-blocking.
+        """
         self._is_closing = True
         if self._outbox.is_empty:
             self._wire.interrupt()
         self._news.poke()
 
     def join(self, timeout: float | None) -> None:
-        """Wait for the end."""
+        """Wait for the session thread to exit."""
         with self._lock:
             task = self._task
-            self._is_over = self._is_over or task is None  # from here on none begins
+            self._is_over = self._is_over or task is None  # Prevent a thread from starting later.
         if task is None:
             self._wire.close()
         else:
             task.join(timeout)
 
-    # ── the thread ──
+    # ── Session thread ──
 
     def _run(self) -> None:
         while not self._is_done:
@@ -160,17 +164,17 @@ class Conversation:
 
     @property
     def _is_done(self) -> bool:
-        """Whether the client is closed, and nobody waits for anything any more."""
+        """Whether the client is closed and no caller is waiting for a command."""
         return self._is_closing and self._outbox.is_empty
 
     def _step(self) -> bool:
-        """Do one thing, and return whether there was any."""
+        """Send at most one request, and return whether there was work to do."""
         if self._outbox.has_hole:
             self._to_end.append(self.address)
             self._lose(
                 OutcomeUnknownError(
-                    "an earlier command was not answered in time, so that nobody knows about this one either: it may "
-                    "have been applied"
+                    "an earlier command timed out, so the outcome of this one is unknown too; it may have "
+                    "been applied"
                 )
             )
         if self._to_end:
@@ -188,7 +192,7 @@ class Conversation:
         return True
 
     def _open(self) -> None:
-        """Open a session.  If the answer is lost, that one dies of silence."""
+        """Open a session. If the response is lost, the orphaned session expires on its own."""
         now = self._runtime.through_sleep()
         ttl = _of_its_own(self._ttl, self._rng)
         try:
@@ -197,19 +201,20 @@ class Conversation:
                 self._take_refusal(reply, [], self._outbox.refuse_waiting)
                 return
             _, session, most, *_ = retry.fields_of(self._retry.place, reply, 3)
-        except Exception as error:  # whatever it is: this thread goes on
+        except Exception as error:  # No error may kill the session thread.
             self._pause(error)
             return
         self._most_command_bytes = most
         self._outbox.has_store = reply.headers.get("pyraft-state") != "other"
         self.session_ttl = ttl
-        self.address = f"/v1/sessions/{session}?ttl={ttl!r}"  # first: who sees the session needs it
+        # Set the path before the id: a thread that sees the id goes on to read the path.
+        self.address = f"/v1/sessions/{session}?ttl={ttl!r}"
         self._outbox.session = self.address
         self.session = session
         self._is_alive(now)
 
     def _say(self, batch: list[Command]) -> None:
-        """Send commands, or a sign of life if there is none."""
+        """Send a batch of commands. An empty batch is a keepalive."""
         now, place = self._runtime.through_sleep(), self._retry.place
         number = batch[0].number if batch else self._outbox.next_number
         data = [[one.data, one.ttl] if one.ttl else one.data for one in batch]
@@ -227,19 +232,19 @@ class Conversation:
         except TooLateError:
             self._outbox.end(batch, is_known=True)
             return
-        except Exception as error:  # whatever it is: this thread goes on
+        except Exception as error:  # No error may kill the session thread.
             self._outbox.end(batch, is_known=isinstance(error, NotDeliveredError))
             self._pause(error)
             return
         self._servers.see(place, index)
         self._is_alive(now)
         self._outbox.answer(batch, answers)
-        self._outbox.end(batch, is_known=False)  # of the rest nobody said anything
+        self._outbox.end(batch, is_known=False)  # The outcome of commands without a result is unknown.
         if batch and not answers:
             self._pause(OutcomeUnknownError(self._outbox.trouble))
 
     def _take_refusal(self, reply: Reply, batch: list[Command], refuse: Callable[[RaftError], None]) -> None:
-        """Go on elsewhere, or tell those who wait that it is of no use."""
+        """Fail the affected commands if the rejection is final, and switch to the next server."""
         place = self._retry.place
         error = error_of(place, reply, self.session)
         if isinstance(error, SessionEndedError):
@@ -255,12 +260,13 @@ class Conversation:
                 refuse(error)
         self._pause(error)
 
-    # ── what becomes of the session ──
+    # ── Session state ──
 
     def _is_alive(self, since: float) -> None:
-        """A majority knew it after ``since``, when the question was sent.
+        """Record that a quorum confirmed the session after ``since``, the time at which the request was sent.
 
-        The servers' clocks go on while this machine sleeps, so ours for this has to.
+        ``since`` comes from the suspend-aware clock, because the servers' clocks keep running while this
+        machine is suspended.
         """
         self._retry.record_success()
         self._outbox.trouble = ""
@@ -270,7 +276,7 @@ class Conversation:
         self._on_life()
 
     def _lose(self, error: RaftError) -> None:
-        """The session is over, for us at least."""
+        """Stop using the session, which may still be open on the servers, and fail the commands sent in it."""
         session, self.session = self.session, 0
         self.alive_until = -inf
         self._sign_at = inf
@@ -278,7 +284,7 @@ class Conversation:
         self._on_end(session)
 
     def _end_one(self) -> None:
-        """End an older session for good, lest a command of it still comes through behind newer ones."""
+        """Close an abandoned session, so that none of its delayed commands can be applied after newer ones."""
         try:
             place = self._retry.place
             reply = self._ask("DELETE", self._to_end[0])
@@ -292,7 +298,9 @@ class Conversation:
         del self._to_end[0]
 
     def _say_farewell(self, address: str) -> None:
-        """Free what was lent, if that is quickly done; else the session dies of silence."""
+        """Try briefly to close a session and release its grants. If that fails, the session expires on its
+        own.
+        """
         deadline = self._runtime.now() + _FAREWELL_SECONDS
         while (left := deadline - self._runtime.now()) > 0:
             try:
@@ -303,7 +311,7 @@ class Conversation:
             except TransportError as error:
                 self._pause(error)
 
-    # ── asking ──
+    # ── Requests ──
 
     def _ask_traced(self, batch: list[Command], path: str, body: bytes, may_go: Callable[[], bool]) -> Reply:
         if self._tracing is None:
@@ -320,8 +328,8 @@ class Conversation:
         headers: Mapping[str, str] = _NO_HEADERS,
         most: float = inf,
     ) -> Reply:
-        """Ask the leader, or whoever is next.  Not for long: that one may be dead, and our session must not be."""
-        # One that is silent must not cost us the session.
+        """Send one request to the leader, or to the next server if the leader is unknown."""
+        # Limit the attempt to half the ttl, so that an unresponsive server cannot make the session expire.
         seconds = min(self._patience.begin(self._ttl / 2 if self.session else inf), most)
         mark = "&" if "?" in path else "?"
         question = Question(
@@ -346,20 +354,22 @@ class Conversation:
         return reply
 
     def _pause(self, error: Exception) -> None:
-        """It did not work: the next one, after a while."""
+        """Record a failed attempt, switch to the next server, and back off."""
         self._outbox.trouble = self._retry.explain(error)
         self._retry.rotate()
 
 
 def _closed() -> NotAppliedError:
-    return NotAppliedError("this client is closed: make another one")
+    return NotAppliedError("the client is closed; create a new one")
 
 
 def _of_its_own(ttl: float, rng: random.Random) -> float:
-    """``ttl`` but for less than a ten millionth, which no other session has.
+    """Return ``ttl`` changed by a random factor of less than 1e-7, which makes it a unique tag for the
+    session.
 
-    Ids are log indexes, and another cluster has the same: one that was set up anew at the same addresses, or that
-    lost the end of its log in a recovery.  There a client must not take another one's session for its own.  The
-    ttl is what log and snapshots of every version keep with a session.
+    Session ids are log indexes, so they repeat in a cluster that was recreated at the same addresses or that
+    lost the end of its log in a recovery. There, a client must not mistake another client's session for its
+    own. The ttl serves as the tag because every version stores it with the session, in the log and in
+    snapshots.
     """
     return ttl + (1 if ttl < 1 else -1) * ttl * rng.random() * 1e-7

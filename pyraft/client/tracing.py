@@ -1,7 +1,7 @@
-"""Lets a trace go on where a command goes.  Nothing here does anything unless the program has set up OpenTelemetry.
+"""Trace propagation for commands. It is inactive unless the application has configured OpenTelemetry.
 
-A command is sent together with others, so the request that carries them belongs to the trace of the first one, and
-has links to those of the others.
+Commands are sent in batches, so a request belongs to the trace of its first traced command and links to the
+traces of the others.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 
 
 def find_tracer() -> Tracer | None:
-    """Who makes spans; None if the program has not said where they go.
+    """Return a tracer, or None if the application has not configured a tracer provider.
 
-    A program that has, has loaded the API: nobody else pays for that.
+    An application with a provider has already imported the API, so other applications never pay for the
+    import.
     """
     trace: Any = sys.modules.get("opentelemetry.trace")
     if trace is None or isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
@@ -30,18 +31,18 @@ def find_tracer() -> Tracer | None:
 
 
 def headers_of(span: SpanContext) -> dict[str, str]:
-    """What a request needs to belong to ``span``: https://www.w3.org/TR/trace-context/."""
+    """Return the headers that make a request a child of ``span`` (https://www.w3.org/TR/trace-context/)."""
     return {"traceparent": f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}"}
 
 
 class ClientTracing:
-    """For one client."""
+    """The creator of one client's spans."""
 
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
 
     def here(self) -> SpanContext | None:
-        """The span of whoever calls, if it is recorded."""
+        """Return the calling code's span context, or None if it is not sampled."""
         from opentelemetry import trace
 
         context = trace.get_current_span().get_span_context()
@@ -49,7 +50,7 @@ class ClientTracing:
 
     @contextmanager
     def sending(self, batch: Iterable[Command]) -> Iterator[Mapping[str, str]]:
-        """A span around a request with ``batch``, and the headers that it needs."""
+        """Open a span around the request that carries ``batch``, and yield the request's trace headers."""
         from opentelemetry import trace
 
         spans = [command.span for command in batch if command.span is not None]

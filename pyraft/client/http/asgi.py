@@ -1,4 +1,4 @@
-"""A client's way to a server in the same process: its application, without a socket."""
+"""A transport that calls the ASGI application of a server in the same process, without a socket."""
 
 from __future__ import annotations
 
@@ -14,21 +14,24 @@ App = Callable[[dict[str, Any], Callable[[], Any], Callable[[Any], Any]], Awaita
 
 
 class AppWire(Wire):
-    """Runs an ASGI application, one question at a time, on the thread that asks."""
+    """A transport that runs an ASGI application on the calling thread, one request at a time."""
 
     def __init__(self, new_app: Callable[[], App]) -> None:
-        """``new_app`` makes one for this connection alone: an application belongs to its loop."""
+        """Create a transport with its own application from ``new_app``, because an application is tied to one
+        event loop.
+        """
         self._app = new_app()
         self._loop = asyncio.new_event_loop()
         self._task: asyncio.Task[Any] | None = None
         self._is_closed = False
-        # Whoever takes out what is in it has the loop for himself.  No lock: the garbage collector may close us.
+        # The thread that pops this item owns the loop. A lock could deadlock, because the garbage collector
+        # may call ``close`` at any point.
         self._free = [True]
 
     def ask(self, place: Place, question: Question, seconds: float) -> Reply:
         with self._using_loop():
             if not question.may_go():
-                raise TooLateError("it was too late to ask")
+                raise TooLateError("the deadline passed before the request was sent")
             exchange = _Exchange(question)
             self._run(lambda: self._app(exchange.scope, exchange.receive, exchange.send), seconds)
             return exchange.reply()
@@ -58,10 +61,10 @@ class AppWire(Wire):
             try:
                 self._loop.call_soon_threadsafe(task.cancel)
             except RuntimeError:
-                pass  # it is closed
+                pass  # The loop is already closed.
 
     def close(self) -> None:
-        self._is_closed = True  # first: who has the loop looks at it afterwards
+        self._is_closed = True  # Set this first: the loop's owner releases the loop and then reads the flag.
         self.interrupt()
         self._close_loop()
 
@@ -79,7 +82,7 @@ class AppWire(Wire):
                 self._close_loop()
 
     def _close_loop(self) -> None:
-        """Give its files back at once, unless somebody has it, who does so then."""
+        """Close the loop to free its file descriptors. If the loop is in use, its owner closes it on release."""
         with suppress(IndexError):
             self._free.pop()
             self._loop.close()
@@ -99,13 +102,13 @@ class AppWire(Wire):
         try:
             return self._loop.run_until_complete(limited())
         except (TimeoutError, asyncio.CancelledError) as error:
-            raise TransportError("the server in this process gave no answer in time") from error
+            raise TransportError("the in-process server did not respond in time") from error
         finally:
             self._task = None
 
 
 class _Exchange:
-    """A question and its answer as ASGI has them."""
+    """The ASGI side of one request and its response."""
 
     def __init__(self, question: Question) -> None:
         path, _, query = question.target.partition("?")
@@ -125,7 +128,7 @@ class _Exchange:
         self._question: Question | None = question
 
     async def receive(self) -> dict[str, Any]:
-        """The body, and then nothing for as long as we listen."""
+        """Return the request body on the first call, and block until canceled on later calls."""
         if self._question is None:
             await asyncio.Event().wait()
         assert self._question is not None
@@ -133,7 +136,7 @@ class _Exchange:
         return {"type": "http.request", "body": body, "more_body": False}
 
     async def send(self, message: dict[str, Any]) -> None:
-        """A part of the answer."""
+        """Accept a part of the response from the application."""
         if message["type"] == "http.response.start":
             self.status = message["status"]
             self._headers = {
@@ -147,12 +150,12 @@ class _Exchange:
         await asyncio.sleep(0)
 
     def reply(self) -> Reply:
-        """The whole answer."""
+        """Return the complete response."""
         return Reply(self.status, self._headers, b"".join(self._body))
 
 
 async def _finish(app: App, exchange: _Exchange) -> None:
-    """Let the application answer, and say that nothing more comes."""
+    """Run the application, then mark the end of the response."""
     try:
         await app(exchange.scope, exchange.receive, exchange.send)
     finally:

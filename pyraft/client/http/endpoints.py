@@ -1,9 +1,8 @@
-"""Whom to ask: the servers that were named, those that they name, and the leader; and how long to pause in between.
+"""The choice of a server: the configured endpoints, the discovered ones, and the leader.
 
-Whether the server at an address is the member that others name there.
-
-What a member says of itself is right where it is.  Here, at the near end of a tunnel or outside of its container,
-127.0.0.1:7100 may be a member of another cluster, and commands would be done there.
+A member advertises an address that is valid on its own host. Through a tunnel, or from outside its container,
+the same address (127.0.0.1:7100, for example) may lead to a member of another cluster, which would apply this
+client's commands. ``IdentityCheck`` therefore checks discovered addresses before they are used.
 """
 
 from __future__ import annotations
@@ -22,59 +21,60 @@ if TYPE_CHECKING:
     from ...runtime import Runtime
 
 _LOOK_SECONDS = 30.0
-"""Between two looks for other members, if none is said to have come or gone."""
+"""Seconds between member discoveries while no server reports a membership change."""
 _SOON_SECONDS = 1.0
-"""Between two looks in any case."""
+"""The minimum number of seconds between member discoveries."""
 _MOST_DIGITS = 19
 _AVOID_SECONDS, _LONGEST_AVOID_SECONDS = 5.0, 60.0
-"""So long nobody is sent to a place again that could not be reached from here: at first, and after many attempts."""
+"""Seconds for which a failed endpoint is skipped: after the first failure, and at most."""
 
 _SECONDS = 1.0
 
 
 class Servers:
-    """The places that a client knows.  Any thread.
+    """The endpoints that a client knows. Thread-safe.
 
     Attributes:
-        follow: whether it goes where servers send it.
-        seen: the highest log index of any answer: no later one may be older.
-        scout: called with a place that works, when it is time to ask for the members; it must not block.
+        follow: Whether the client uses discovered members and leader hints.
+        max_seen_index: The highest log index in any response. Later reads must be at least this recent.
+        discover: Called with a working endpoint when member discovery is due. It must not block.
     """
 
     def __init__(
         self, given: str | Iterable[str], follow: bool, runtime: Runtime, *, in_order: bool = False
     ) -> None:
-        """Read the places.
+        """Parse the configured addresses.
 
         Args:
             in_order: Start with the first server instead of a random one.
 
         Raises:
-            ConfigError: there is none, or one is not host:port.
+            ConfigError: No address is given, or an address is not ``host:port``.
         """
         self.follow = follow
         self.seen = 0
         self.scout: Callable[[Place], None] | None = None
         self._look_at = self._looked_at = -inf
-        self._members = 0  # the greatest number that servers have given a list of them
+        self._members = 0  # The highest version of the member list that a server has reported.
         self._given = places_of(given)
         self._found: list[Place] = []
         self._leader: Place | None = None
-        self._avoided: dict[Place, tuple[float, float]] = {}  # until when, and for how long that was
+        # For each skipped endpoint: until when it is skipped, and the length of that period.
+        self._avoided: dict[Place, tuple[float, float]] = {}
         self._now = runtime.now
         self._start = 0 if in_order else runtime.random("client").randrange(len(self._given))
 
     @property
     def all(self) -> list[Place]:
-        """Those that were named first."""
+        """All known endpoints, with the configured ones first."""
         return [*self._given, *(place for place in self._found if place not in self._given)]
 
     def first(self) -> Place:
-        """Where to begin."""
+        """Return the endpoint to try first."""
         return self._leader or self._given[self._start % len(self._given)]
 
     def after(self, place: Place) -> Place:
-        """Whom to ask after ``place`` did not help."""
+        """Return the endpoint to try after ``endpoint`` has failed."""
         if place == self._leader:
             self._leader = None
         if self._leader is not None:
@@ -85,7 +85,9 @@ class Servers:
         return next((one for one in behind if not self._is_avoided(one)), behind[0])
 
     def see(self, place: Place, index: Any = None) -> None:
-        """The server at ``place`` gave an answer, which has all up to ``index``."""
+        """Record a response from ``endpoint`` that reflects the log up to ``index``, and start discovery if
+        it is due.
+        """
         now = self._now()
         if place in self._avoided and not self._is_avoided(place):
             self._avoided.pop(place, None)
@@ -96,9 +98,10 @@ class Servers:
             self.seen = max(self.seen, index)
 
     def note_members(self, version: str | None) -> bool:
-        """A server says which list of members it has, if it is new enough; return whether we know of no later one.
+        """Record a server's version of the member list, and return whether it is the latest one known.
 
-        All that we know may be replaced one after the other, so we look for the new ones as they come.
+        A newer version schedules discovery, because all known members may be replaced one after another.
+        Older servers send no version.
         """
         if version is None or not version.isascii() or not version.isdecimal() or len(version) > _MOST_DIGITS:
             return True
@@ -108,20 +111,23 @@ class Servers:
         return int(version) == self._members
 
     def look_soon(self) -> None:
-        """With the next answer ask for the members, unless we have just done so."""
+        """Schedule member discovery for the next response, subject to the minimum interval."""
         self._look_at = min(self._look_at, self._looked_at + _SOON_SECONDS)
 
     def avoid(self, place: Place) -> None:
-        """It cannot be reached, or does not want us: each time it is found so once more, for twice as long."""
+        """Skip an endpoint that is unreachable or denies access. The period doubles with each repeated
+        failure.
+        """
         if not self._is_avoided(place):
             _, before = self._avoided.get(place, (0.0, _AVOID_SECONDS / 2))
             seconds = min(2 * before, _LONGEST_AVOID_SECONDS)
             self._avoided[place] = self._now() + seconds, seconds
 
     def note_leader(self, address: str | None) -> None:
-        """A server says that the leader listens at ``address``; None: it does not know.
+        """Record a server's hint that the leader listens at ``address``, which is None if the leader is
+        unknown.
 
-        Only a place that we know is believed: for us it may be another cluster's.
+        Only known endpoints are accepted: from this host, an unchecked address may lead to another cluster.
         """
         place = place_of(address) if self.follow and address else None
         if place is None or self._is_avoided(place):
@@ -133,11 +139,11 @@ class Servers:
 
     @property
     def leader(self) -> Place | None:
-        """Where it was last."""
+        """The endpoint of the last known leader."""
         return self._leader
 
     def learn(self, members: Any) -> None:
-        """Take in the places out of a list of members."""
+        """Replace the discovered endpoints with those in a member list."""
         if not self.follow or not isinstance(members, list):
             return
         found = [place_of(member.get("clients")) for member in members if isinstance(member, dict)]
@@ -151,27 +157,27 @@ class Servers:
 
 
 def places_of(given: Any, name: str = "servers") -> list[Place]:
-    """``"host:port,host:port"``, or a list of such; errors call the setting ``name``.
+    """Parse ``"host:port,host:port"`` or a list of addresses. ``name`` identifies the setting in errors.
 
     Raises:
-        ConfigError: there is none, or one is not host:port.
+        ConfigError: No address is given, or an address is not ``host:port``.
     """
     if isinstance(given, str):
         given = re.split(r"[\s,;]+", given)
     if isinstance(given, bytes) or not isinstance(given, Iterable):
-        raise ConfigError(f"servers={given!r:.200} names no servers: use 'host:port,host:port', or a list")
+        raise ConfigError(f"servers must be 'host:port,host:port' or a list of addresses, got {given!r:.200}")
     texts = [text.strip() if isinstance(text, str) else text for text in given]
     places = [Place(*split_address(text, name)) for text in texts if text != ""]
     if not places:
-        raise ConfigError(f"{name} names no server: use the host:port of one member at least")
+        raise ConfigError(f"{name} is empty: specify the host:port of at least one member")
     for place in places:
         if not place.host or not place.port:
-            raise ConfigError(f"{name}: {str(place)!r} is no place to connect to: it needs a host and a port")
+            raise ConfigError(f"{name}: an address needs a host and a port, got {str(place)!r}")
     return list(dict.fromkeys(places))
 
 
 def place_of(address: Any) -> Place | None:
-    """What a server wrote, if it is of use."""
+    """Parse an address that a server advertises, or return None if a client cannot connect to it."""
     try:
         place = Place(*split_address(address, "clients"))
     except ConfigError:
@@ -180,13 +186,13 @@ def place_of(address: Any) -> Place | None:
 
 
 class Meeting:
-    """Remembers who was met where.  One thread."""
+    """A check that an advertised address leads to the member that advertises it. Not thread-safe."""
 
     def __init__(self) -> None:
         self._met: dict[Place, str] = {}
 
     def without_strangers(self, members: Any, wire: Wire) -> Any:
-        """The list of ``members``, but for those at whose address somebody else answers."""
+        """Return ``members`` without those at whose address a different server responds."""
         if not isinstance(members, list):
             return members
         return [one for one in members if not (isinstance(one, dict) and self._is_other(one, wire))]
@@ -194,11 +200,11 @@ class Meeting:
     def _is_other(self, member: dict[str, Any], wire: Wire) -> bool:
         place, run = place_of(member.get("clients")), member.get("run")
         if place is None or not isinstance(run, str) or self._met.get(place) == run:
-            return False  # an older one does not say which run it is
+            return False  # Older servers report no run id, so they cannot be checked.
         try:
             told = json.loads(wire.ask(place, Question("GET", "/v1/status?alone"), _SECONDS).body)
         except (TransportError, ValueError):
-            return False  # nobody is sent there for now
+            return False  # Nothing usable responds there, so commands cannot reach the wrong cluster for now.
         if not isinstance(told, dict) or "run" not in told:
             return False
         if told["run"] == run:

@@ -1,4 +1,4 @@
-"""Events that servers send for as long as somebody listens; another server goes on where one stops."""
+"""Streams of server-sent events that resume on another server after a failure."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from ...runtime import Runtime, Task
 
 _SILENCE = 15.0
-"""Seconds.  A sign of life comes every 5."""
+"""The idle timeout in seconds. Servers send a keepalive every 5 seconds."""
 
 
 class Follower(ABC):
-    """Listens on a thread of its own."""
+    """A thread that reads server-sent events and reconnects until it is stopped."""
 
     def __init__(self, runtime: Runtime, wire: Wire, servers: Servers, name: str) -> None:
         self._runtime = runtime
@@ -32,24 +32,24 @@ class Follower(ABC):
 
     @abstractmethod
     def question(self) -> tuple[str, Mapping[str, str]]:
-        """Where to listen from now on, and with which headers."""
+        """Return the target and the headers for the next connection."""
 
     @abstractmethod
     def take(self, id: str, data: dict[str, Any]) -> None:
-        """An event has come."""
+        """Handle an event."""
 
     @abstractmethod
     def fail(self, error: RaftError) -> bool:
-        """No server will tell us anything.  Return whether to ask again all the same."""
+        """Handle a final rejection, and return whether to keep retrying anyway."""
 
     def start(self) -> None:
-        """Begin to listen."""
+        """Start the thread."""
         self._task = self._runtime.spawn(self._name, self._run)
 
     def stop(self) -> None:
-        """Listen no more.  Any thread; returns at once."""
+        """Stop the stream. Thread-safe and non-blocking."""
         if self._runtime.is_forked():
-            return  # the connection is our parent's
+            return  # A forked child shares the connection with its parent.
         self._is_over = True
         self._wire.close()
 
@@ -62,7 +62,9 @@ class Follower(ABC):
         self._wire.close()
 
     def _listen(self, place: Place) -> RaftError | None:
-        """Take what comes from ``place``; an error if it would be the same elsewhere."""
+        """Read events from ``endpoint`` until the stream ends. Return an error if other servers would reject
+        it too.
+        """
         target, headers = self.question()
         try:
             lines = self._wire.follow(place, Question("GET", target, b"", headers), _SILENCE)
@@ -75,11 +77,13 @@ class Follower(ABC):
         except NotDeliveredError:
             self._retry.record_unreachable(place)
         except (TransportError, ValueError, KeyError, TypeError, AttributeError):
-            pass  # it broke off, or is no server of pyraft's: the next one
+            pass  # The connection broke, or the peer is not a pyraft server. Try the next one.
         return None
 
     def _noting_members(self, place: Place, lines: Iterable[bytes]) -> Iterator[bytes]:
-        """``lines``, out of which we learn of other members: a program may do nothing but listen."""
+        """Yield ``lines`` while driving member discovery, because a client that only watches gets no other
+        responses.
+        """
         for line in lines:
             if line.startswith(b"members: "):
                 self._servers.note_members(line[9:].decode().strip())

@@ -1,8 +1,7 @@
-"""What a server's answer means for the client that asked.
+"""The retry policy of ``Client`` and the CLI: which rejections are final, which server is next, and when.
 
-The retry policy of ``Client`` and the CLI: which rejections are final, which server is next, and when.
-
-Tokens, rights, certificates and versions change on one server after the other, so another one may let us in.
+A denial of access by one server is not final. Tokens, permissions, certificates and versions are rolled out
+one server at a time, so another server may accept the request.
 """
 
 from __future__ import annotations
@@ -33,54 +32,57 @@ if TYPE_CHECKING:
 _LONGEST_PAUSE = 1.0
 _FIRST_PAUSE = 0.01
 _SLOW_SECONDS = 0.4
-"""Less than anybody waits for a server."""
+"""An attempt that lasts this long counts as slow. The value is below the shortest attempt timeout."""
 _NOT_DONE = (408, 429, 503)
 _WILL_NOT = (501, 507)
-"""All others from 500 on leave open what was done: servers say 500 and 504, and proxies have many of their own."""
+"""Any other status from 500 up leaves the outcome unknown: servers send 500 and 504, and proxies many more."""
 _HOPE_SECONDS = 5.0
-"""So long those that refuse do not count for one that cannot be reached: it may be starting again."""
+"""Seconds to keep retrying denials while another server is unreachable, because that server may be
+restarting.
+"""
 _FORGOTTEN_SECONDS = 10.0
-"""After so long without a refusal the next one is the first: all may have changed."""
+"""Seconds after which earlier denials are forgotten, because the servers' settings may have changed."""
 _LEAST_REFUSALS = 3
-"""Behind a balancer each connection may lead to another server."""
+"""Behind a load balancer, each connection to the same endpoint may reach a different server."""
 
 
 def outcome_of(answer: bytes) -> tuple[Any, RaftError | None]:
-    """The value of a stored answer, or the error that it stands for."""
+    """Decode an encoded result into ``(value, None)`` or ``(None, error)``."""
     try:
         return read_answer(answer), None
     except RaftError as error:
-        return None, error.with_traceback(None)  # our frames would keep the future alive, and say nothing
+        # The traceback would keep the future alive, and its frames are of no use to the caller.
+        return None, error.with_traceback(None)
 
 
 def fields_of(place: Place, reply: Reply, count: int) -> list[Any]:
-    """``[version, ...]`` with so many fields at least.
+    """Decode a response body of the form ``[version, ...]`` with at least ``count`` fields.
 
     Raises:
-        OutcomeUnknownError: it is something else.
+        OutcomeUnknownError: The body has another form.
     """
     try:
         fields = unpack(reply.body)
     except ConfigError:
         fields = None
     if not isinstance(fields, list) or len(fields) < count or fields[0] != 1:
-        raise OutcomeUnknownError(f"{place} answered something that is not of pyraft's")
+        raise OutcomeUnknownError(f"{place} sent a response that is not in pyraft's format")
     return fields
 
 
 class Pace:
-    """Pauses that grow while nothing works: 0, 10, 20, 40 ms up to a second, at random by half."""
+    """Exponential backoff: 0, 10, 20, 40 ms and so on up to a second, each shortened by up to half at random."""
 
     def __init__(self, rng: random.Random) -> None:
         self.failures = 0
         self._rng = rng
 
     def reset(self) -> None:
-        """It works."""
+        """Reset the backoff after a success."""
         self.failures = 0
 
     def pause(self) -> float:
-        """It has failed once more: wait so many seconds."""
+        """Record a failure, and return the seconds to wait before the next attempt."""
         self.failures += 1
         if self.failures == 1:
             return 0.0
@@ -89,9 +91,9 @@ class Pace:
 
 
 class Patience:
-    """How long one server may take: twice as long after each that used up its time, for the way may be slow.
+    """The timeout of a single attempt, which doubles after each slow failure because the network may be slow.
 
-    One that refuses at once says nothing about the way.
+    An immediate failure, such as a refused connection, is no evidence of latency and leaves it unchanged.
     """
 
     def __init__(self, least: float, longest: float, runtime: Runtime) -> None:
@@ -102,16 +104,16 @@ class Patience:
         self._misses = 0
 
     def begin(self, most: float = inf) -> float:
-        """A server is asked now: for so many seconds, and not for more than ``most`` without need."""
+        """Start an attempt and return its timeout, capped at ``limit`` but never below the minimum."""
         self._asked_at = self._now()
         return min(self._least * 2 ** min(self._misses, 10), self._longest, max(most, self._least))
 
     def reset(self) -> None:
-        """It answered."""
+        """Reset the timeout after a response."""
         self._misses = 0
 
     def miss(self) -> None:
-        """It did not."""
+        """Record a failed attempt. Only a slow failure doubles the next timeout."""
         self._misses += self._now() - self._asked_at >= _SLOW_SECONDS
 
 
@@ -156,28 +158,29 @@ class RetryPolicy:
         self._begin()
 
     def record_unreachable(self, place: Place) -> None:
-        """Record that ``place`` did not respond."""
+        """Record that ``endpoint`` did not respond."""
         if self._fail_fast:
             self._closed.add(place)
         else:
             self._servers.avoid(place)
 
     def rotate(self, longest_pause: float = inf) -> None:
-        """Move on to the next server, and wait for the backoff, but no more than ``longest_pause`` seconds."""
+        """Switch to the next server and wait for the backoff, but no more than ``max_delay`` seconds."""
         self._place = self._servers.after(self.place)
         pause = min(self._pace.pause(), longest_pause)
         if pause > 0:
             self._runtime.signal().wait(pause)
 
     def is_final(self, place: Place, reply: Reply, *, can_repeat: bool = True) -> bool:
-        """Record the rejection ``reply`` from ``place``, and return whether the caller must stop retrying.
+        """Record the rejection ``response`` from ``endpoint``, and return whether the caller must stop
+        retrying.
 
         Args:
-            can_repeat: False for a write without a session, which would be applied twice. The caller must have
-                checked that the rejection comes from a server rather than a proxy.
+            can_repeat: False for a write without a session, which would be applied twice. The caller must
+                have checked that the rejection comes from a server rather than a proxy.
         """
         if not reply.is_closed_to_us:
-            self._begin()  # that one lets us in
+            self._begin()  # This server grants access, so earlier denials no longer count.
             return not (is_for_another(reply) if can_repeat else reply.status in _NOT_DONE)
         if self._fail_fast:
             self._closed.add(place)
@@ -195,8 +198,8 @@ class RetryPolicy:
         return True
 
     def explain(self, error: Exception) -> str:
-        """What was heard last; and who has refused us before, for that may be the reason."""
-        text = f"The last thing heard: {error}"
+        """Describe the last error, followed by the last denial of access, which may be the actual cause."""
+        text = f"Last error: {error}"
         return text if self._latest in text else f"{text}. {self._latest}"
 
     def _begin(self) -> None:
@@ -206,13 +209,13 @@ class RetryPolicy:
 
 
 def is_for_another(reply: Reply) -> bool:
-    """Whether another server may answer otherwise, sooner or later."""
+    """Return whether another server, or a later attempt, may respond differently."""
     return reply.status in _NOT_DONE or (reply.status >= 500 and reply.status not in _WILL_NOT)
 
 
 def error_of(place: Place, reply: Reply, session: int = 0) -> RaftError:
-    """The error that fits an answer that is none of success."""
-    text = f"{place} says: {reason_of(reply)}"
+    """Return the exception that corresponds to an unsuccessful response."""
+    text = f"{place} responded: {reason_of(reply)}"
     match reply.status:
         case 410:
             return SessionEndedError(session)
@@ -232,16 +235,21 @@ def error_of(place: Place, reply: Reply, session: int = 0) -> RaftError:
 
 
 def is_of_server(reply: Reply) -> bool:
-    """Whether a server of pyraft's refuses.  Some proxies say 503, too, when a server dies before its answer."""
-    return reply.has_receipt or [*reply.details] == ["error"]  # proxies have more to say in theirs
+    """Return whether a rejection comes from a pyraft server.
+
+    Some proxies also return 503 when a server dies before responding, and the request may then have been
+    applied.
+    """
+    # The error bodies of proxies have additional fields.
+    return reply.has_receipt or [*reply.details] == ["error"]
 
 
 def reason_of(reply: Reply) -> str:
-    """Return the error text of a server, or the beginning of a proxy's error page."""
+    """Return the error text of a server, or the start of a proxy's error page."""
     reason = reply.details.get("error") or reply.body[:200].decode(errors="replace").strip()
     return str(reason or f"status {reply.status}")
 
 
 def not_yet(place: Place) -> str:
-    """What is known before the first answer."""
-    return f"{place} was asked, and has not answered yet"
+    """Describe a request that has had neither a response nor an error yet."""
+    return f"{place} has not responded yet"

@@ -1,6 +1,7 @@
-"""Questions to servers over HTTP, each of which ends at its deadline, however slowly bytes drip in.
+"""The HTTP transport: connections, TLS contexts, and server-sent events.
 
-What connections need for TLS, with the certificates that are in force when they are made.
+A request's deadline covers the entire exchange, so a server that sends its response very slowly cannot extend
+it.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ _MOST_LINE_BYTES = 64 << 20
 _PIECE_BYTES = 512 * 1024
 CONNECT_SECONDS = 3.0
 _BEGIN_SECONDS = 4.0
-"""So long an answer that goes on may take to begin, at first: servers begin at once."""
+"""The initial timeout for the headers of a streaming response, which servers send immediately."""
 
 
 class Place(NamedTuple):
-    """Where a server listens for clients."""
+    """The address at which a server listens for clients."""
 
     host: str
     port: int
@@ -51,21 +52,21 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A request; ``target`` is the address below the server's, with everything odd in it encoded."""
+    """An HTTP request. ``target`` is the percent-encoded path and query."""
 
     method: str
     target: str
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
     may_go: Callable[[], bool] = lambda: True
-    """Asked before the first byte is sent: connecting may have taken long."""
+    """Checked just before the first byte is sent, because the caller may have timed out while connecting."""
     wants_receipt: bool = False
     """Add a nonce, which a server repeats in an error response to prove that the error is its own."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """What a server answered; the names of ``headers`` are in small letters."""
+    """An HTTP response. Header names are lowercase."""
 
     status: int
     headers: Mapping[str, str]
@@ -86,42 +87,42 @@ class Reply:
 
     @property
     def is_closed_to_us(self) -> bool:
-        """Whether that server refuses us, or the name under which we know it, or does not know what we want."""
+        """Whether the server rejects the client's credentials or the host name, or does not know the route."""
         return self.status in (401, 403, 404, 405, 421)
 
 
 class Wire(ABC):
-    """Carries one question at a time.  For one thread, but for ``close``."""
+    """A transport that carries one request at a time. Only ``interrupt`` and ``close`` are thread-safe."""
 
     @abstractmethod
     def ask(self, place: Place, question: Question, seconds: float) -> Reply:
-        """The answer of the server at ``place``, after ``seconds`` at the latest.
+        """Send a request to ``endpoint``, and return the response within ``seconds``.
 
         Raises:
-            NotDeliveredError: it has not heard the question.
-            TransportError: nobody knows whether it has.
+            NotDeliveredError: The server did not receive the request.
+            TransportError: The server may have received the request.
         """
 
     @abstractmethod
     def follow(self, place: Place, question: Question, silence: float) -> Iterator[bytes]:
-        """The lines of an answer that goes on; ``silence`` is how many seconds may pass without one.
+        """Yield the lines of a streaming response, waiting at most ``idle_timeout`` seconds for each.
 
         Raises:
-            Refused: it has another status than 200.
-            TransportError: it broke off.
+            StatusError: The status is not 200.
+            TransportError: The connection failed or timed out.
         """
 
     @abstractmethod
     def interrupt(self) -> None:
-        """End the question that is under way, if there is one.  Any thread."""
+        """Abort the request in flight, if there is one. Thread-safe."""
 
     @abstractmethod
     def close(self) -> None:
-        """End what is under way, and refuse what comes.  Any thread."""
+        """Abort the request in flight and reject later ones. Thread-safe."""
 
 
 class TooLateError(NotDeliveredError):
-    """By the time when a server could be asked, nobody waited for the answer any more."""
+    """The request was not sent, because its caller timed out before the connection was ready."""
 
 
 class HandshakeRejectedError(NotDeliveredError):
@@ -129,7 +130,7 @@ class HandshakeRejectedError(NotDeliveredError):
 
 
 class Refused(Exception):
-    """A server that was to tell what goes on answered something else."""
+    """A server responded with an unexpected status."""
 
     def __init__(self, reply: Reply) -> None:
         super().__init__(reply.status)
@@ -137,7 +138,7 @@ class Refused(Exception):
 
 
 class HttpWire(Wire):
-    """Keeps the connection to the server that it asked last."""
+    """An HTTP/1.1 transport that keeps the connection to the most recently used server open."""
 
     def __init__(
         self,
@@ -146,10 +147,10 @@ class HttpWire(Wire):
         context: Callable[[], ssl.SSLContext] | None = None,
         connect_seconds: float = CONNECT_SECONDS,
     ) -> None:
-        """Nothing is sent yet.
+        """Create a transport without connecting.
 
         Args:
-            context: what the next connection needs for TLS; None = no TLS.
+            context: Returns the TLS context for each new connection. None disables TLS.
             connect_seconds: Timeout for opening a connection.
         """
         self._runtime = runtime
@@ -176,11 +177,11 @@ class HttpWire(Wire):
         return self._receive(place, self._send(place, question, deadline, nonce), nonce)
 
     def _receive(self, place: Place, response: HTTPResponse, nonce: str = "") -> Reply:
-        """Read the whole response, and check the receipt of an error if the request had a ``nonce``."""
+        """Read the entire response, and check the receipt of an error if the request had a ``nonce``."""
         try:
             body = response.read(_MOST_ANSWER_BYTES + 1)
             if len(body) > _MOST_ANSWER_BYTES:
-                raise OSError(f"its answer has more than {_MOST_ANSWER_BYTES} bytes")
+                raise OSError(f"the response exceeds {_MOST_ANSWER_BYTES} bytes")
             if response.length:  # With a size limit, read() does not raise for a truncated body.
                 raise OSError(f"the connection closed {response.length} bytes before the end of the response")
         except (OSError, HTTPException, ValueError) as error:
@@ -194,7 +195,7 @@ class HttpWire(Wire):
         elif nonce and self._expects_receipts:
             reply = replace(reply, lacks_receipt=True)
         if reply.is_closed_to_us:
-            self._drop()  # behind a balancer the next connection may lead to another server
+            self._drop()  # Behind a load balancer, a new connection may reach another server.
         return reply
 
     def follow(self, place: Place, question: Question, silence: float) -> Iterator[bytes]:
@@ -217,7 +218,9 @@ class HttpWire(Wire):
             self._is_busy = False
 
     def _begin(self, place: Place, question: Question, silence: float) -> HTTPResponse:
-        """Ask for an answer that goes on; after one who used up his time the next has more, for the way may be slow."""
+        """Send a streaming request. A timeout doubles the next attempt's limit, because the network may be
+        slow.
+        """
         until = self._runtime.now() + min(self._begin_seconds, silence)
         try:
             return self._send(place, question, until)
@@ -227,10 +230,11 @@ class HttpWire(Wire):
 
     @contextmanager
     def download(self, place: Place, question: Question, silence: float) -> Iterator[HTTPResponse]:
-        """Yield a response of any size, to be read in pieces that arrive at most ``silence`` seconds apart.
+        """Yield a response of any size, to be read in chunks that arrive at most ``idle_timeout`` seconds
+        apart.
 
         Raises:
-            Refused: The status is not 200.
+            StatusError: The status is not 200.
             TransportError: No response arrived, or a chunked response was cut off.
         """
         try:
@@ -241,16 +245,17 @@ class HttpWire(Wire):
             with response:
                 yield response
         except HTTPException as error:
-            raise TransportError(f"{place} broke off in the middle: {text_of(error)}") from error
+            raise TransportError(f"the response from {place} was cut off: {text_of(error)}") from error
         finally:
             self._drop()
 
     def upload(self, place: Place, target: str, body: BinaryIO, size: int, silence: float) -> Reply:
-        """PUT ``size`` bytes of ``body``, allowing ``silence`` seconds for each piece and for the response.
+        """PUT ``size`` bytes of ``body``, allowing ``idle_timeout`` seconds for each chunk and for the
+        response.
 
         Raises:
             NotDeliveredError: The body was not sent completely, and no response arrived.
-            Refused: The request was rejected before the body was sent completely.
+            StatusError: The request was rejected before the body was sent completely.
             TransportError: The outcome is unknown.
         """
         connection = self._open_for_transfer(place, silence)
@@ -273,7 +278,7 @@ class HttpWire(Wire):
         return reply
 
     def _open_for_transfer(self, place: Place, silence: float) -> HTTPConnection:
-        """Open a new connection that limits each pause rather than the total time."""
+        """Open a new connection that limits idle time rather than total time."""
         self._open(place, self._runtime.now() + 2 * CONNECT_SECONDS)
         assert self._connection is not None and self._socket is not None
         self._socket.silence = silence
@@ -285,7 +290,8 @@ class HttpWire(Wire):
             connected.interrupt()
 
     def close(self) -> None:
-        self._is_closed = True  # first: who connects now looks at it afterwards
+        # Set this first: a concurrent ``_connect`` stores its socket and then reads the flag.
+        self._is_closed = True
         self.interrupt()
         if not self._is_busy:
             self._drop()
@@ -296,7 +302,7 @@ class HttpWire(Wire):
         assert self._socket is not None
         self._socket.deadline = deadline
         if not question.may_go():
-            raise TooLateError("it was too late to send it")
+            raise TooLateError("the deadline passed before the request was sent")
         return self._request(place, question, nonce)
 
     def _open(self, place: Place, deadline: float) -> None:
@@ -331,8 +337,8 @@ class HttpWire(Wire):
             except BaseException:
                 plain.close()
                 raise
-        except (OSError, ValueError) as error:  # ValueError: no host can have that name
-            raise NotDeliveredError(f"{place} cannot be reached: {text_of(error)}") from error
+        except (OSError, ValueError) as error:  # ValueError means that the host name is invalid.
+            raise NotDeliveredError(f"failed to connect to {place}: {text_of(error)}") from error
         self._socket = _Timed(plain, self._runtime.now)
         connection: Any = HTTPConnection(*place)
         connection.sock = self._socket
@@ -342,13 +348,14 @@ class HttpWire(Wire):
             raise NotDeliveredError("the client is closed")
 
     def _is_let_in(self, place: Place, deadline: float) -> bool:
-        """Whether the connection can be used further, now that the server has taken our certificate.
+        """Verify that the server accepted the client certificate, and return whether the connection is
+        reusable.
 
-        In TLS 1.3 it looks at that after the handshake has succeeded for us.  Who sent a command at once would not
-        know whether it was heard.
+        In TLS 1.3, the server checks the certificate after the handshake has completed on the client. A
+        command sent immediately would fail with an unknown outcome, so a harmless request goes first.
 
         Raises:
-            NotDeliveredError: it has not.
+            HandshakeRejectedError: The server closed the connection or did not respond.
         """
         assert self._connection is not None and self._socket is not None
         self._socket.deadline = deadline
@@ -358,7 +365,8 @@ class HttpWire(Wire):
         except (OSError, HTTPException, ValueError) as error:
             self._drop()
             raise HandshakeRejectedError(
-                f"{place} hangs up before it hears anything: does it want another certificate? ({text_of(error)})"
+                f"{place} closed the connection after the TLS handshake, and may require a different client "
+                f"certificate ({text_of(error)})"
             ) from error
         return self._is_connected()
 
@@ -371,7 +379,7 @@ class HttpWire(Wire):
 
 
 class _Timed:
-    """What ``http.client`` needs of a socket; every use of it ends at ``deadline``."""
+    """A socket wrapper for ``http.client`` whose operations all time out at ``deadline``."""
 
     def __init__(self, plain: socket.socket, now: Callable[[], float]) -> None:
         self.deadline = now()
@@ -380,10 +388,10 @@ class _Timed:
         self._now = now
 
     def arm(self) -> None:
-        """Let the next call end in time."""
+        """Set the socket's timeout for the next operation."""
         left = self.silence or self.deadline - self._now()
         if left <= 0:
-            raise TimeoutError("no answer came in time")
+            raise TimeoutError("timed out")
         self._plain.settimeout(left)
 
     def sendall(self, data: bytes) -> None:
@@ -394,7 +402,9 @@ class _Timed:
         return BufferedReader(_Reader(self, self._plain.makefile("rb", buffering=0)), 1 << 16)
 
     def is_stale(self) -> bool:
-        """Whether the server has closed the connection: nothing else makes it readable between two questions."""
+        """Return whether the server has closed the connection, which is the only reason for an idle one to be
+        readable.
+        """
         try:
             with selectors.DefaultSelector() as selector:
                 selector.register(self._plain, selectors.EVENT_READ)
@@ -403,11 +413,11 @@ class _Timed:
             return True
 
     def interrupt(self) -> None:
-        """Wake whoever waits for it."""
+        """Wake any thread that is blocked on the socket."""
         try:
             self._plain.shutdown(socket.SHUT_RDWR)
         except OSError:
-            pass  # it is closed
+            pass  # The socket is already closed.
 
     def close(self) -> None:
         self._plain.close()
@@ -456,32 +466,34 @@ def parse_events(lines: Iterable[bytes]) -> Iterator[tuple[str, dict[str, Any]]]
 
 
 def _no_answer(place: Place, error: Exception) -> TransportError:
-    return TransportError(f"{place} gave no answer: {text_of(error)}")
+    return TransportError(f"no response from {place}: {text_of(error)}")
 
 
 def text_of(error: Exception) -> str:
-    """What went wrong on the way to a server; and what is wrong with the address, if that is the reason."""
+    """Describe a connection error, naming the likely cause if the server speaks another protocol."""
     if isinstance(error, BadStatusLine | LineTooLong) and not isinstance(error, RemoteDisconnected):
-        return "it does not speak HTTP. Is that the port for members? Clients have one of their own"
+        return "the server does not speak HTTP. Check that this is its client port and not its member port"
     if getattr(error, "reason", None) in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
-        return "it speaks no TLS, and we were told to"
+        return "the client is configured for TLS, but the server does not use TLS"
     return str(error) or type(error).__name__
 
 
 class Contexts:
-    """Called for each new connection.  Any thread."""
+    """A source of TLS contexts that follows certificate rotation. Call it for each new connection.
+    Thread-safe.
+    """
 
     def __init__(self, tls: Tls, runtime: Runtime) -> None:
-        """Take the first ones.
+        """Build the initial context.
 
         Raises:
-            ConfigError: they cannot be used.
+            ConfigError: The certificates or the key are invalid.
         """
         self._certificates = Certificates(runtime, tls, for_client=True)
         self._latest = tls, build_context(tls, "connect")
 
     def __call__(self) -> ssl.SSLContext:
-        """Of the newest files that can be used."""
+        """Return the context for the most recent valid certificate files."""
         current = self._certificates.current()
         tls, context = self._latest
         if current is not tls:

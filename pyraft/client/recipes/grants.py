@@ -1,9 +1,7 @@
-"""Who of us waits for something that is lent, and what is lent to us.
+"""Track a client's pending and granted locks and queue items.
 
-Tickets make it safe.  Who gives up before an answer came gives back what it brings; and servers that are behind may
-tell of tickets that are over.
-
-What somebody has while nobody else can: a lock, or an item of a queue.
+A ticket identifies each request. If the caller cancels before the response arrives, the grant is released on
+arrival. A lagging server may report tickets that have ended; they are ignored.
 """
 
 from __future__ import annotations
@@ -26,21 +24,23 @@ if TYPE_CHECKING:
     from ..context import Core
 
 _LEAST_PATIENCE = 2.0
-"""Seconds for the first answer, however short somebody wants to wait in line."""
+"""The minimum timeout for the response to an acquire command, however briefly the caller wants to wait."""
 _QUESTIONS = 5
-"""In one ttl, at most, about what was lent to us."""
+"""The maximum number of polls for grants per ttl."""
 _MOST_TICKETS = 1000
-"""In one question."""
+"""The maximum number of tickets in one poll."""
 
 
 _LOOK_SECONDS = 1.0
-"""Between two looks whether what we have is still ours: alarms stand still while the machine sleeps."""
+"""Seconds between checks that the grants are still valid. A single timer would be late after a system
+suspend.
+"""
 
 T = TypeVar("T")
 
 
 class Asker:
-    """Somebody who waits for a loan."""
+    """A pending request for a lock or a queue item."""
 
     __slots__ = ("is_over", "loans", "make", "promise", "session", "shelf", "ticket", "too_late")
 
@@ -52,11 +52,12 @@ class Asker:
         promise: Acquiring[Any],
         too_late: Callable[[BaseException | None], None],
     ) -> None:
-        """Make one.
+        """Create a request.
 
         Args:
-            make: what the promise is to get.
-            too_late: called when its time is over; with an error if no server answered, without if others were first.
+            make_hold: Builds the future's result from the grant.
+            on_timeout: Called when the wait times out, with the error if no server responded, or with None if
+                the request was still in the wait queue.
         """
         self.loans = loans
         self.shelf = shelf
@@ -64,31 +65,33 @@ class Asker:
         self.promise = promise
         self.too_late = too_late
         self.ticket = 0
-        self.session = ""  # in which that is his
-        self.is_over = False  # whoever sets it finishes the promise
+        self.session = ""  # The path of the session to which the ticket belongs.
+        self.is_over = False  # The thread that sets this must complete the future.
 
     def finish(self, value: Any, error: BaseException | None = None) -> None:
-        """Tell him what came of it."""
+        """Complete the future with a result or an error."""
         promise = self.promise
         self._let_go()
         promise.finish(value, error)
 
     def tell_too_late(self, error: BaseException | None) -> None:
-        """His time is over."""
+        """Report that the wait has timed out."""
         too_late = self.too_late
         self._let_go()
         too_late(error)
 
     def _let_go(self) -> None:
-        """Keep the promise no longer: it gives back what it has once nobody has it, and it has us."""
+        """Break the reference cycle with the future, which releases an unclaimed grant once it is
+        unreferenced.
+        """
         del self.promise, self.too_late
 
 
 class Loans:
-    """All that is lent to a client, or will be.
+    """The grants that a client holds or waits for.
 
     Attributes:
-        core: the client's parts.
+        context: The client's shared state.
     """
 
     def __init__(self, core: Core) -> None:
@@ -108,23 +111,23 @@ class Loans:
 
     @property
     def is_sure(self) -> bool:
-        """Whether nobody else can have what is lent to us."""
+        """Whether the session is certainly alive, so that no other client can have received its grants."""
         return self.left > 0
 
     @property
     def left(self) -> float:
-        """Seconds until we are not sure any more."""
+        """Seconds for which the session is certainly still alive."""
         return self._conversation.alive_until - self.core.runtime.through_sleep()
 
     def new_future(self, what: str) -> Acquiring[Any]:
-        """Return a future for a grant, described as ``what`` in error messages."""
+        """Return a future for a grant. ``description`` names the operation in log messages."""
         return Acquiring(self.core.runtime, self.core.callbacks, what)
 
     def ask(self, asker: Asker, command: bytes, timeout: float | None) -> None:
-        """Stand in line with ``command`` for ``timeout`` seconds."""
+        """Send the acquire command ``command``, and wait in the queue for up to ``timeout`` seconds."""
         until = inf if timeout is None else self.core.deadline(timeout)
         patience = self.core.timeout
-        if timeout is not None:  # 0 = only if it is free, and that, too, has to be asked
+        if timeout is not None:  # Even a timeout of 0 ("only if it is free") needs a round trip.
             patience = min(patience, max(timeout, _LEAST_PATIENCE))
         self.core.send(
             command,
@@ -134,7 +137,7 @@ class Loans:
         )
 
     def leave(self, asker: Asker) -> bool:
-        """``asker`` does not wait any more; False if that is known."""
+        """Remove ``request`` from the wait queue. Return False if it was already settled."""
         with self._lock:
             if asker.is_over:
                 return False
@@ -147,33 +150,38 @@ class Loans:
 
     @property
     def session(self) -> str:
-        """The address of the latest one: what is lent to us belongs to it."""
+        """The path of the current session, which owns the grants."""
         return self._conversation.address
 
     def give_back(self, command: bytes, session: str, done: Done | None = None) -> None:
-        """Send ``command`` until it is answered, or ``session`` over; ``done`` hears of it within our timeout."""
+        """Retry the release or ack ``command`` until a server responds or ``session`` ends.
+
+        ``done`` is called within the client's timeout, even if the retries continue.
+        """
 
         def answered(value: Any, error: BaseException | None) -> None:
-            if done is not None:  # without its session it is free
+            if done is not None:  # The end of the session has released the grant too.
                 done(value, None if isinstance(error, SessionEndedError) else error)
 
         until = -inf
         if done is not None:
             until = self.core.deadline()
-            late = OutcomeUnknownError("no server answered in time: it is sent until one does")
+            late = OutcomeUnknownError(
+                "timed out waiting for a response; the client keeps retrying in the background"
+            )
             self.core.alarms.at(until, partial(done, None, late))
         try:
             self._conversation.send(Command(command, inf, answered, until=until, session=session))
-        except NotAppliedError as error:  # the client is closed, and its session is being ended
+        except NotAppliedError as error:  # The client is closed, and closing its session releases the grant.
             answered(None, SessionEndedError() if self.core.is_closed else error)
 
     def drop(self, hold: Hold) -> None:
-        """Give it back for somebody who has gone."""
+        """Release a grant that no caller will use."""
         if not hold.is_gone:
             hold.release().add_done_callback(lambda done: done.exception())
 
     def forget(self, ticket: int) -> bool:
-        """Another one may have what was lent for ``ticket``; False if that is known."""
+        """Mark the grant for ``ticket`` as no longer held. Return False if it was already marked."""
         with self._lock:
             hold = self._holds.pop(ticket, None)
             if hold is None:
@@ -181,10 +189,10 @@ class Loans:
             hold.is_gone = True
             return True
 
-    # ── what servers say ──
+    # ── Responses and notifications ──
 
     def _answered(self, asker: Asker, until: float, value: Any, error: BaseException | None) -> None:
-        """The command to stand in line was."""
+        """Handle the result of an acquire command."""
         if error is not None:
             if not self._claim(asker):
                 return
@@ -196,7 +204,8 @@ class Loans:
         lent: Lent | None = Lent(*value)
         assert lent is not None
         ticket = lent.ticket
-        if lent.attempt and not lent.token:  # nobody is first, and the item only takes its time
+        # The item is granted but too large for the response, so allow time for it to arrive separately.
+        if lent.attempt and not lent.token:
             until = max(until, self.core.deadline())
         with self._lock:
             self._latest = ticket
@@ -214,9 +223,10 @@ class Loans:
             return
         if lent is not None:
             self._lend(asker, lent)
-        if until < inf and not asker.is_over:  # also if it is not sure that what was lent is still ours
+        # This also covers a grant that is held back until the session is confirmed.
+        if until < inf and not asker.is_over:
             self.core.alarms.at(until, partial(self._expire, asker))
-        if lent is None:  # last: there may be no thread for it
+        if lent is None:  # Do this last, because starting a thread may fail.
             self._listen()
 
     def _expire(self, asker: Asker) -> None:
@@ -224,31 +234,35 @@ class Loans:
             asker.tell_too_late(None)
 
     def _answered_late(self, shelf: str, value: Any) -> None:
-        """Nobody waited any more; 0 if the command was never applied."""
+        """Release a ticket whose response arrived after the timeout. ``value`` is 0 if the command was never
+        applied.
+        """
         if isinstance(value, list):
             self.give_back(commands.back(shelf, value[0]), self.session)
 
     def heard(self, lent: Lent) -> None:
-        """News of a ticket."""
+        """Handle a notification that a ticket was granted."""
         with self._lock:
             asker = self._line.pop(lent.ticket, None)
             if asker is None:
-                if lent.ticket > self._latest:  # its answer is still on the way
+                # The notification overtook the response to the acquire command.
+                if lent.ticket > self._latest:
                     self._early[lent.ticket] = lent
                 return
-            # Now: if the session ended in between, nobody would tell the holder.
+            # Register the hold under the same lock. If the session ended in between, the holder would never
+            # be notified.
             tell = self._take_over(asker, lent)
         tell()
 
     def _lend(self, asker: Asker, lent: Lent) -> None:
-        """On the thread on which sessions end."""
+        """Accept and deliver a grant. Runs on the session thread, so the session cannot end concurrently."""
         with self._lock:
             tell = self._take_over(asker, lent)
         tell()
 
     def _take_over(self, asker: Asker, lent: Lent) -> Callable[[], None]:
-        """Have what was lent; return what is to be done without the lock."""
-        if not self.is_sure:  # it was true once; the next sign of life tells if it still is
+        """Accept a grant while holding the lock, and return the action to run after releasing the lock."""
+        if not self.is_sure:  # The session may have expired since the grant; the next keepalive settles that.
             self._unsure.append((asker, lent))
             return _nothing
         if asker.is_over:
@@ -266,7 +280,7 @@ class Loans:
             is_over, asker.is_over = asker.is_over, True
         return not is_over
 
-    # ── the session ──
+    # ── Session events ──
 
     def _session_lives(self) -> None:
         if self._unsure:
@@ -278,7 +292,9 @@ class Loans:
             self._ask_what_is_lent()
 
     def _ask_what_is_lent(self) -> None:
-        """The news may come from a server whose process stands still, and nobody misses it for a while."""
+        """Poll for grants, because the stream may be connected to a paused server and take a while to time
+        out.
+        """
         now, pause = self.core.runtime.now(), self.core.ttl / _QUESTIONS
         if now < self._ask_at:
             return
@@ -289,7 +305,7 @@ class Loans:
         try:
             self.core.read(question, pause / 2, self._told, self.core.deadline(self.core.ttl))
         except NotAppliedError:
-            pass  # the client is closed, or has too many questions
+            pass  # The client is closed, or too many reads are pending.
 
     def _told(self, loans: Any, error: BaseException | None) -> None:
         if error is not None:
@@ -298,7 +314,7 @@ class Loans:
             for _, *lent in loans:
                 self.heard(Lent(*lent))
         except (TypeError, ValueError):
-            pass  # it is no server of pyraft's
+            pass  # The response is not from a pyraft server.
 
     def _session_ended(self, session: int) -> None:
         with self._lock:
@@ -315,7 +331,7 @@ class Loans:
                 asker.finish(None, SessionEndedError(session))
 
     def _set_alarm(self) -> None:
-        """Come when nobody knows any more whether the session lives."""
+        """Schedule a check no later than the moment from which the session may have expired."""
         with self._lock:
             if self._has_alarm or not self._holds:
                 return
@@ -327,11 +343,11 @@ class Loans:
             self._has_alarm = False
             lost = [] if self.is_sure else [*self._holds.values()]
         for hold in lost:
-            hold.is_lost  # noqa: B018  (it finds that out)
+            hold.is_lost  # noqa: B018  (reading the property marks the hold as lost)
         self._set_alarm()
 
     def _listen(self) -> None:
-        """Hear what is lent to those who wait."""
+        """Start the stream of grant notifications, unless it is already running."""
         with self._lock:
             if self._news is not None or not self._conversation.session:
                 return
@@ -344,7 +360,7 @@ def _nothing() -> None:
 
 
 class News(Follower):
-    """Listens to what is lent to a session."""
+    """The stream of grant notifications for one session."""
 
     def __init__(self, core: Core, heard: Callable[[Lent], None]) -> None:
         super().__init__(core.runtime, core.new_wire(), core.servers, "pyraft-client-loans")
@@ -363,32 +379,40 @@ class News(Follower):
             self._heard(Lent(loan["ticket"], loan["token"], b64decode(loan["item"]), loan["attempt"]))
 
     def fail(self, error: RaftError) -> bool:
-        """If the session is over, the next sign of life says so, and we are stopped; else it is worth another try."""
+        """Request a keepalive and retry. If the session has expired, the keepalive detects it and stops this
+        stream.
+        """
         self._check_session()
         return True
 
 
 class Lent(NamedTuple):
-    """What a server says of a ticket."""
+    """The state of a ticket as reported by a server."""
 
     ticket: int
     token: int
-    """0: others are first; or it is lent, with an attempt, and the item is too large for an answer."""
+    """The fencing token. It is 0 while the ticket waits, or, with ``attempt`` set, if the granted item is too
+    large for the response.
+    """
     item: bytes
     attempt: int
 
 
 class Hold:
-    """Something that nobody else has.  Any thread may use it.
+    """A granted lock or queue item. Thread-safe.
+
+    A paused process can resume after its grant has expired. To be safe against this, pass ``token`` to the
+    protected resource, which should reject any token lower than the highest it has seen.
 
     Attributes:
-        token: greater than that of every holder before: what the lock guards can refuse smaller ones.
-        lost: done once another one may have it; also when it was given back.
-        is_gone: ``lost`` is done, or will be: the thread that says so may stand still before it does.
+        token: The fencing token, which is greater than that of every earlier holder.
+        lost: A future that completes once another client may hold the grant, including after a release.
+        is_gone: Whether ``lost`` has completed or is about to. This is set first, because the thread that
+            completes ``lost`` may be paused before it does so.
     """
 
     def __init__(self, loans: Loans, shelf: str, lent: Lent, client: object) -> None:
-        """``client`` goes on as long as this one is held, also if nobody else has it."""
+        """Create a hold. It keeps ``client`` from being garbage collected and thereby closed."""
         self._client = client
         self.token = lent.token
         self.lost: RaftFuture[None] = loans.core.promise("lost")
@@ -404,30 +428,35 @@ class Hold:
         return f"<{type(self).__name__} {self._shelf!r:.200} token={self.token}>"
 
     def check(self) -> None:
-        """Raise LockLostError once another one may have it; in a forked child, ForkedProcessError."""
+        """Verify that the grant is still held.
+
+        Raises:
+            LockLostError: The grant was released, or the session may have expired.
+            ForkedProcessError: The caller is a forked child of the holder.
+        """
         if self._is_over():
-            why = "it was given back" if self._was_given_back else "the servers may have given up this client"
-            raise LockLostError(f"another one may have {self._shelf!r:.200} by now: {why}")
+            why = "it was released" if self._was_given_back else "the client's session may have expired"
+            raise LockLostError(f"another client may hold {self._shelf!r:.200} by now: {why}")
 
     @property
     def is_lost(self) -> bool:
-        """Whether another one may have it although it was not given back."""
+        """Whether another client may hold the grant although this client did not release it."""
         return self._is_over() and not self._was_given_back
 
     def _is_over(self) -> bool:
-        """Whether another one may have it."""
-        self._loans.core.check_process()  # what a forked child knows is of its parent's time
+        """Return whether another client may hold the grant."""
+        self._loans.core.check_process()  # A forked child's copy of the state is never updated.
         if self.is_gone:
             return True
         if self._loans.is_sure:
             return False
-        if self.lose():  # the session may live after all
+        if self.lose():  # The session may still be alive, so release the grant explicitly.
             self._loans.give_back(commands.back(self._shelf, self._ticket), self._session)
         return True
 
     @property
     def remaining(self) -> float:
-        """For so many seconds it is certainly ours, even if no server is heard any more."""
+        """Seconds for which the grant is guaranteed to last, even if no server responds from now on."""
         return 0.0 if self.is_gone else max(self._loans.left, 0.0)
 
     @property
@@ -436,13 +465,18 @@ class Hold:
         return self.remaining
 
     def release(self) -> RaftFuture[None]:
-        """Give it back; done once others can have it."""
+        """Release the grant, and return a future that completes once other clients can acquire it."""
         return self._end(commands.back(self._shelf, self._ticket), lambda _: None)
 
     def leave(self) -> RaftFuture[bool]:
-        """As ``release``, behind the body of a ``with``; True if it was lost in there, and we had not heard of it."""
+        """Release the grant at the end of a ``with`` block.
+
+        Returns:
+            A future of whether the grant was lost during the block without the client noticing.
+        """
         core, now = self._loans.core, self._loans.core.runtime.through_sleep
-        until = now() + self.remaining  # our silence since the body ended can cost it only then
+        # After this time, the session may have expired since the block ended, which is harmless.
+        until = now() + self.remaining
 
         def was_lost(was_ours: bool | None) -> bool:
             return not was_ours and now() < until and not core.is_closed
@@ -450,38 +484,44 @@ class Hold:
         return self._end(commands.back(self._shelf, self._ticket), was_lost)
 
     def lose(self) -> bool:
-        """Another one may have it from now on; False if that was known."""
+        """Mark the grant as lost and run the callbacks. Return False if it was already lost or released."""
         if not self._loans.forget(self._ticket):
             return False
-        # Safely, or the others that are lost with it would not be told.
+        # An exception must not keep the session's other holders from being notified.
         run_safely(partial(self.lost.set_result, None))
         for call in self._on_loss:
             run_safely(call)
         return True
 
     def forget(self) -> None:
-        """Nobody ever took it: give it back.  Takes no lock."""
+        """Schedule the release of a grant that the application never claimed. Lock-free, for use in
+        finalizers.
+        """
         self._loans.core.alarms.soon(lambda: self._loans.drop(self))
 
     def when_lost(self, call: Callable[[], None]) -> None:
-        """Make ``call``, which must not block, if it is lost and was not given back.  It may be made twice."""
+        """Register ``call`` to run if the grant is lost rather than released.
+
+        The callback must not block, and may be called twice.
+        """
         self._on_loss.append(call)
         if self.lost.done():
             call()
 
     def _end(self, command: bytes, change: Callable[[Any], T]) -> RaftFuture[T]:
-        self._loans.core.check_process()  # it is its parent's, who may go on
-        promise: Promise[T] = self._loans.core.promise("giving back")
+        # The grant belongs to the parent process, which may still rely on it.
+        self._loans.core.check_process()
+        promise: Promise[T] = self._loans.core.promise("release")
         self._on_loss = []
         if not self.is_gone:
             self._was_given_back = True
-            self.lose()  # first: nobody may rely on it any more
+            self.lose()  # Mark it first: no thread may rely on the grant once the command is sent.
         self._loans.give_back(command, self._session, promise.follow(change))
         return promise
 
 
 class Acquiring(Promise[T]):
-    """A future of something that is to be lent.  If nobody is there to take it, it is given back."""
+    """The future of a grant. If the application never claims the result, the grant is released."""
 
     asker: Asker
     _is_taken = False
@@ -490,7 +530,7 @@ class Acquiring(Promise[T]):
     def result(self, timeout: float | None = None) -> T:
         value = super().result(timeout)
         if self._is_given_up:
-            raise _given_up()  # what came was given back
+            raise _given_up()  # The grant has already been released.
         self._is_taken = True
         return value
 
@@ -500,10 +540,11 @@ class Acquiring(Promise[T]):
             self._give_back()
 
     def give_up(self) -> None:
-        """Nobody waits for it any more: leave the line, or give back what came meanwhile."""
-        self._is_given_up = True  # first: who brings something just now looks at it afterwards
+        """Abandon the wait: leave the queue, or release the grant if it has arrived."""
+        # Set this first: a concurrent ``finish`` stores the result and then reads the flag.
+        self._is_given_up = True
         if self.asker.loans.leave(self.asker):
-            self._is_read = True  # he knows
+            self._is_read = True  # The caller canceled, so do not log an unread error.
             self.asker.finish(None, _given_up())
         else:
             self._give_back()
@@ -516,7 +557,7 @@ class Acquiring(Promise[T]):
         try:
             return (yield from super().__await__())
         except BaseException as error:
-            if not self._is_done or error is not self._exception:  # the wait was cancelled
+            if not self._is_done or error is not self._exception:  # The awaiting task was canceled.
                 self.give_up()
             raise
 
@@ -527,4 +568,6 @@ class Acquiring(Promise[T]):
 
 
 def _given_up() -> NotAppliedError:
-    return NotAppliedError("the wait for it was given up before, and its place with it: ask for it again")
+    return NotAppliedError(
+        "the wait was canceled earlier and lost its position in the queue; request it again"
+    )

@@ -1,4 +1,4 @@
-"""Locks, semaphores and elections."""
+"""Distributed locks, which also serve as semaphores and for leader election."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, eq=False, slots=True)
 class _Inside:
-    """A ``with`` whose body runs."""
+    """A ``with`` block that is currently running."""
 
     lock: Lock
     hold: Hold
@@ -37,22 +37,26 @@ class _Inside:
 
 
 _entered: ContextVar[tuple[_Inside, ...]] = ContextVar("pyraft-locks", default=())
-"""What the ``with`` blocks around the running code have, the innermost last."""
+"""The lock blocks that enclose the running code, with the innermost last."""
 
 
 class Lock:
-    """At most one has it at a time, or as many as it has slots, in the order of asking.
+    """A distributed lock, or a semaphore if it has several slots. Waiters are served in FIFO order.
 
-    Every ``with`` and every ``acquire`` asks anew: also threads of one program that share this exclude each other, and
-    whoever has it and asks again waits for himself.
+    Each ``with`` block and each ``acquire`` call is a separate request. Threads that share a ``Lock``
+    therefore exclude each other, and the lock is not reentrant: a holder that requests it again waits for
+    itself.
+
+    ``with`` and ``async with`` yield the ``Hold``, and raise ``LockLostError`` on exit if the lock was lost
+    during the block. ``async with`` also cancels the block as soon as the lock is lost.
     """
 
     def __init__(
         self, client: object, loans: Loans, name: str, slots: int, note: bytes, timeout: float | None
     ) -> None:
-        """``Client.lock`` makes them."""
+        """Create a lock handle. Use ``Client.lock`` instead of calling this directly."""
         if type(slots) is not int or slots < 1:
-            raise ConfigError(f"slots={slots!r:.80} is no number of holders from 1 on")
+            raise ConfigError(f"slots must be a positive integer, got {slots!r:.80}")
         self._command = commands.take(name, slots, note)
         self._make = partial(Hold, client=client)
         self._loans = loans
@@ -61,44 +65,51 @@ class Lock:
         self._timeout = checked_wait(timeout)
 
     def acquire(self, timeout: float | None = None) -> RaftFuture[Hold]:
-        """Stand in line for it.
+        """Request the lock, and return a future that resolves once it is granted.
 
         Args:
-            timeout: seconds until it fails with a LockTimeoutError; None = as the lock was made.
+            timeout: Seconds to wait in the queue. Defaults to the lock's own timeout.
+
+        Raises:
+            LockTimeoutError: Through the future, if the lock was not granted in time.
         """
         return self._ask(self._timeout if timeout is None else checked_wait(timeout))
 
     def holders(self, *, max_age: float = 0.0) -> RaftFuture[list[Holder]]:
-        """Who has it, with the notes that they left."""
+        """Return a future of the current holders and their notes.
+
+        Args:
+            max_age: The acceptable staleness in seconds, as for ``Client.get``.
+        """
         promise = self._loans.core.promise("holders")
         finish = promise.follow(lambda found: [Holder(*one) for one in found])
         self._loans.core.read(["holders", self._name], checked_max_age(max_age), finish)
         return promise
 
     def _ask(self, timeout: float | None) -> Acquiring[Hold]:
-        promise = self._loans.new_future(f"the lock {self._name!r:.200}")
+        promise = self._loans.new_future(f"acquiring lock {self._name!r:.200}")
 
         def too_late(error: BaseException | None) -> None:
-            why = f"others had it all the {timeout:g} s" if error is None else str(error)
-            promise.finish(None, LockTimeoutError(f"we did not get {self._name!r:.200}: {why}"))
+            why = f"other holders kept it for the entire {timeout:g} s" if error is None else str(error)
+            promise.finish(None, LockTimeoutError(f"failed to acquire lock {self._name!r:.200}: {why}"))
 
         promise.asker = Asker(self._loans, self._name, self._make, promise, too_late)
         self._loans.ask(promise.asker, self._command, timeout)
         return promise
 
-    # ── with ──
+    # ── Context managers ──
 
     def __enter__(self) -> Hold:
         self._loans.core.check()
         reason = self._loans.core.runtime.must_not_wait()
         if reason is not None:
             raise WouldDeadlockError(
-                f"waiting for a lock here could never end, because {reason}: use `async with` in a coroutine"
+                f"waiting for a lock here could deadlock, because {reason}; use `async with` in a coroutine"
             )
         promise = self._ask(self._timeout)
         try:
             hold = promise.result()
-        except BaseException:  # also a KeyboardInterrupt
+        except BaseException:  # This includes KeyboardInterrupt.
             promise.give_up()
             raise
         self._enter(hold, None)
@@ -112,9 +123,7 @@ class Lock:
     ) -> None:
         hold = self._leave().hold
         was_lost, leaving = hold.is_lost, hold.leave()
-        if (
-            leaving.exception() is None
-        ):  # if no server hears it, it goes to others with the end of our session
+        if leaving.exception() is None:  # If the release fails, the end of the session frees the lock.
             was_lost |= leaving.result()
         if was_lost and error is None:
             raise _lost(self._name)
@@ -143,7 +152,7 @@ class Lock:
         try:
             was_lost |= await leaving
         except (NotAppliedError, OutcomeUnknownError):
-            pass  # as above
+            pass  # If the release fails, the end of the session frees the lock.
         if was_lost and error is None:
             raise _lost(self._name)
 
@@ -153,11 +162,13 @@ class Lock:
         _entered.set((*_entered.get(), inside))
 
     def _leave(self) -> _Inside:
-        """What the innermost ``with`` of this lock has; the latest one if it was entered on another thread."""
+        """Remove and return this lock's innermost block, or its latest one if it was entered on another
+        thread.
+        """
         entered = _entered.get()
         ours = [one for one in entered if one.lock is self] or self._inside
         if not ours:
-            raise RuntimeError(f"the lock {self._name!r:.200} is left, and was not entered")
+            raise RuntimeError(f"lock {self._name!r:.200} was exited without being entered")
         inside = ours[-1]
         self._inside.remove(inside)
         _entered.set(tuple(one for one in entered if one is not inside))
@@ -165,7 +176,7 @@ class Lock:
 
 
 class Guard:
-    """Cancels the coroutine that has a lock once that is lost, as ``asyncio.timeout`` does."""
+    """A guard that cancels the holding task when its lock is lost, in the manner of ``asyncio.timeout``."""
 
     def __init__(self, hold: Hold) -> None:
         import asyncio
@@ -180,11 +191,11 @@ class Guard:
         hold.when_lost(self._lost)
 
     def _lost(self) -> None:
-        """On any thread."""
+        """Schedule the cancellation. May be called from any thread."""
         try:
             self._loop.call_soon_threadsafe(self._cancel)
         except RuntimeError:
-            pass  # the loop is closed, and with it the coroutine
+            pass  # The loop is closed, so the task is no longer running.
 
     def _cancel(self) -> None:
         if not self._is_over and not self._has_cancelled:
@@ -192,24 +203,25 @@ class Guard:
             self._task.cancel()
 
     def end(self) -> bool:
-        """The body is over; return whether it was cancelled by us, and by nobody else."""
+        """Disarm the guard, and return whether the loss of the lock was the only reason for a cancellation."""
         self._is_over = True
         return self._has_cancelled and self._task.uncancel() <= self._cancelling
 
 
 def checked_wait(timeout: float | None) -> float | None:
-    """How long somebody wants to wait.
+    """Validate a wait timeout and return it in seconds, or None for no limit.
 
     Raises:
-        ConfigError: it is no number of seconds.
+        ConfigError: ``timeout`` is negative or not a number.
     """
     seconds = checked_timeout(timeout)
     if seconds is not None and seconds < 0:
-        raise ConfigError(f"timeout={timeout!r:.80} is less than 0: use None to wait for ever")
+        raise ConfigError(f"timeout must not be negative, got {timeout!r:.80}; use None to wait indefinitely")
     return seconds
 
 
 def _lost(name: str) -> LockLostError:
     return LockLostError(
-        f"{name!r:.200} was lost meanwhile, and another one may have had it: look at what was done"
+        f"lost lock {name!r:.200} while holding it; another client may have acquired it. Verify the work "
+        "done under the lock"
     )

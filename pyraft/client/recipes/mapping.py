@@ -1,4 +1,4 @@
-"""Keys of the store as a dict: reading asks nobody, writing waits until it is committed."""
+"""A dict-like view of the key-value store, with local reads and blocking writes."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ if TYPE_CHECKING:
 _FEW = 100
 _NOTHING = object()
 _NEVER = 1 << 64
-"""No log comes to this index."""
+"""An index that no log ever reaches."""
 
 
 class Codec(Protocol):
-    """How values become bytes, and are read again."""
+    """The interface for converting the values of a ``ReplicatedDict`` to and from bytes."""
 
     def encode(self, value: Any) -> bytes:
-        """The bytes of ``value``."""
+        """Serialize ``value``."""
 
     def decode(self, data: bytes) -> Any:
-        """The value that was encoded as ``data``."""
+        """Deserialize ``data``."""
 
 
 class Json:
-    """Values as JSON, which people and other programs can read."""
+    """The default codec, which stores values as JSON so that other tools can read them."""
 
     def encode(self, value: Any) -> bytes:
-        """The text of ``value``."""
+        """Serialize ``value`` as UTF-8 JSON."""
         return json.dumps(value, ensure_ascii=False).encode()
 
     def decode(self, data: bytes) -> Any:
-        """The value of a text."""
+        """Parse ``data`` as JSON."""
         return json.loads(data)
 
 
@@ -70,16 +70,19 @@ class KeyValueClient(Protocol):
 
 
 class ReplicatedDict(MutableMapping[str, Any]):
-    """A dict that every program of the cluster has.
+    """A dict that is shared by all clients of a cluster.
 
-    Reading looks into a copy here, which has all that this program wrote, and follows what others write.  Writing
-    blocks until it is committed.  What is read is a new object each time: to change it, set it again.
+    Reads use a local cache, which reflects this mapping's own writes immediately and other clients' writes
+    shortly afterward. Writes block until they are committed. Each read decodes a new object, so assign a
+    modified value back to store it.
     """
 
     def __init__(self, client: KeyValueClient, core: Core, prefix: str, codec: Codec) -> None:
-        """``Client.mapping`` makes them."""
+        """Create a mapping. Use ``Client.mapping`` instead of calling this directly."""
         if not all(callable(getattr(codec, name, None)) for name in ("encode", "decode")):
-            raise ConfigError(f"codec={codec!r:.80} has no methods encode and decode: see pyraft.client.Json")
+            raise ConfigError(
+                f"codec must have encode and decode methods like pyraft.client.Json, got {codec!r:.80}"
+            )
         self._client = client
         self._runtime = core.runtime
         self._check_process = core.check_process
@@ -115,14 +118,16 @@ class ReplicatedDict(MutableMapping[str, Any]):
         return f"<ReplicatedDict {self._prefix!r:.200}>"
 
     def update(self, other: Any = (), /, **more: Any) -> None:
-        """Set several keys, all or none."""
+        """Set several keys atomically."""
         self._check_wait()
         puts = {self._full(key): self._codec.encode(value) for key, value in {**dict(other), **more}.items()}
         if puts:
             self._copy.put(puts, self._client.write(puts).result())
 
     def setdefault(self, key: str, default: Any = None) -> Any:
-        """The value of the key, which is set to ``default`` if there is none.  Only one program can do that."""
+        """Return the value of ``key``, setting it to ``default`` if it is missing. Only one client's default
+        is stored.
+        """
         self._check_wait()
         value = self._codec.encode(default)
         while True:
@@ -137,12 +142,17 @@ class ReplicatedDict(MutableMapping[str, Any]):
                     return self._codec.decode(entry.value)
 
     def pop(self, key: str, default: Any = _NOTHING) -> Any:
-        """Remove a key, and return its value.  Only one program gets that."""
+        """Remove ``key`` and return its value, or ``default`` if it is missing. Only one client receives the
+        value.
+
+        Raises:
+            KeyError: The key is missing and no default was given.
+        """
         self._check_wait()
         full = self._full(key)
         while (entry := self._client.get(full).result()) is not None:
             value = self._codec.decode(entry.value)
-            with suppress(ConflictError):  # somebody else has changed it: again
+            with suppress(ConflictError):  # Retry if another client changed the key.
                 self._copy.deleted(full, self._client.write({}, [full], {full: entry.revision}).result())
                 return value
         if default is _NOTHING:
@@ -150,44 +160,50 @@ class ReplicatedDict(MutableMapping[str, Any]):
         return default
 
     def popitem(self) -> tuple[str, Any]:
-        """Remove any key, and return it with its value.  Only one program gets that."""
+        """Remove an arbitrary key and return ``(key, value)``. Only one client receives the pair.
+
+        Raises:
+            KeyError: The mapping is empty.
+        """
         self._check_wait()
         while found := self._client.list(self._prefix, limit=_FEW).result():
             for key in [entry.key[len(self._prefix) :] for entry in found]:
-                with suppress(KeyError):  # another program was faster
+                with suppress(KeyError):  # Another client removed the key first.
                     return key, self.pop(key)
-        raise KeyError("there is no key")
+        raise KeyError("popitem(): mapping is empty")
 
     def items(self) -> ItemsView[str, Any]:
-        """Keys with their values, all as they were at one moment, when it is iterated."""
+        """Return a view of the items. Each iteration sees a consistent snapshot in key order."""
         return _Items(self)
 
     def values(self) -> ValuesView[Any]:
-        """The values in the order of their keys, as ``items``."""
+        """Return a view of the values. Each iteration sees a consistent snapshot in key order."""
         return _Values(self)
 
     def close(self) -> None:
-        """Follow no more."""
+        """Stop updating the local cache. Later reads raise ``NotAppliedError``."""
         self._copy.close()
 
     def __del__(self) -> None:
-        if "_copy" in self.__dict__:  # else it was refused
+        if "_copy" in self.__dict__:  # The attribute is missing if ``__init__`` raised.
             self._copy.stop()
 
     def _at_one_moment(self) -> list[tuple[str, Any]]:
-        """Keys and values, in order.  Another program may delete a key at any time, and writes several at once."""
+        """Return a consistent, sorted list of the items. Reading key by key could miss a key or see half of a
+        write.
+        """
         self._entries()
         first = len(self._prefix)
         return [(entry.key[first:], self._codec.decode(entry.value)) for entry in self._copy.all()]
 
     def _full(self, key: Any) -> str:
         if not isinstance(key, str):
-            raise ConfigError(f"key={key!r:.80} is no text")
+            raise ConfigError(f"key must be a string, got {key!r:.80}")
         return self._prefix + key
 
     def _entries(self) -> Mapping[str, Entry]:
-        """The copy, once there is one."""
-        self._check_process()  # in a forked child nobody keeps it up to date
+        """Return the cached entries, waiting for the initial snapshot if necessary."""
+        self._check_process()  # The cache is not updated in a forked child.
         if not self._copy.is_ready:
             self._check_wait()
         return self._copy.entries(self._timeout)
@@ -197,7 +213,8 @@ class ReplicatedDict(MutableMapping[str, Any]):
         reason = self._runtime.must_not_wait()
         if reason is not None:
             raise WouldDeadlockError(
-                f"waiting for servers here could never end, because {reason}: use the client's methods, and await them"
+                f"waiting for the servers here could deadlock, because {reason}; await the client's methods "
+                "instead"
             )
 
 
@@ -219,53 +236,51 @@ class _Values(ValuesView[Any]):
 
 
 class Copy(Listener):
-    """What is below a prefix, as far as we know.  Our own writes are in it before servers tell of them."""
+    """The cached keys under a prefix. The mapping's own writes are added before the watch reports them."""
 
     def __init__(self, core: Core, prefix: str) -> None:
         super().__init__(core.runtime, core.new_wire(), core.servers, prefix)
         self.is_ready = False
         self._lock = core.runtime.lock()
-        self._ready = core.promise("a mapping")
+        self._ready = core.promise("loading a mapping")
         self._entries: dict[str, Entry] = {}
         self._gone: dict[str, int] = {}
-        self._index = 0  # up to where servers have told us
+        self._index = 0  # The log index up to which the watch has reported changes.
         self._is_ended = False
         self._error: RaftError | None = None
         core.end_with_us(self)
 
     def entries(self, timeout: float) -> Mapping[str, Entry]:
-        """All keys.  Do not change it.
+        """Return all entries. The caller must not modify the result.
 
         Raises:
-            ReadTimeoutError: no server has told them yet.
-            NotAppliedError: nobody follows them any more.
+            ReadTimeoutError: The initial snapshot did not arrive in time.
+            NotAppliedError: The cache is no longer being updated.
         """
         if not self.is_ready:
             try:
                 self._ready.result(timeout)
             except TimeoutError as error:
-                raise ReadTimeoutError(f"no server has told the keys within {timeout:g} s") from error
+                raise ReadTimeoutError(
+                    f"failed to load the mapping: no server sent its keys within {timeout:g} s"
+                ) from error
         if self._is_ended:
-            why = (
-                "the mapping is closed"
-                if self._error is None
-                else f"no server goes on with it: {self._error}"
-            )
-            raise NotAppliedError(f"what is here would be out of date: make another mapping. {why}")
+            why = "the mapping is closed" if self._error is None else f"its watch failed: {self._error}"
+            raise NotAppliedError(f"the cached keys may be out of date because {why}. Create a new mapping")
         return self._entries
 
     def all(self) -> list[Entry]:
-        """All keys in order, between two changes."""
+        """Return a consistent snapshot of all entries in key order."""
         with self._lock:
             entries = [*self._entries.values()]
         return sorted(entries)
 
     def put(self, puts: Mapping[str, bytes], revision: int) -> None:
-        """We have written that."""
+        """Record a committed write by this mapping."""
         self._merge({key: Entry(key, value, revision) for key, value in puts.items()}, [], 0)
 
     def deleted(self, key: str, revision: int) -> None:
-        """We have deleted that."""
+        """Record a committed deletion by this mapping."""
         self._merge({}, [key], revision)
 
     def changed(self, changes: Changes) -> None:
@@ -289,9 +304,10 @@ class Copy(Listener):
         self._ready.finish(None, error)
 
     def _begin_anew(self, changes: Changes) -> None:
-        """Take over the whole state, but for what we wrote since.
+        """Replace the cache with a full snapshot, keeping this mapping's more recent writes.
 
-        One of an earlier index was restored from a backup, or is another cluster's: nobody knows what of ours is in it.
+        A snapshot with a lower index than before comes from a restored or different cluster. It is unknown
+        which local writes it contains, so all of them are discarded.
         """
         with self._lock:
             since = changes.index
@@ -302,7 +318,7 @@ class Copy(Listener):
             self._entries = puts | ours
 
     def _merge(self, puts: Mapping[str, Entry], deletes: list[str], index: int) -> None:
-        """Take over what is newer than what we have."""
+        """Apply the changes that are newer than the cached entries."""
         with self._lock:
             entries = self._entries
             for key in deletes:
@@ -311,7 +327,8 @@ class Copy(Listener):
                     self._gone[key] = max(index, self._gone.get(key, 0))
             for key, entry in puts.items():
                 old = entries.get(key)
-                # What we wrote may come here after servers have told of it, and that it was deleted since.
+                # A local write may be recorded after the watch has already reported both the write and a
+                # later deletion.
                 floor = max(self._gone.get(key, 0), self._index)
                 if entry.revision > floor and (old is None or entry.revision >= old.revision):
                     entries[key] = entry

@@ -1,4 +1,4 @@
-"""Work for whoever comes first, each item for one at a time."""
+"""Distributed work queues that grant each item to one consumer at a time."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from .lock import checked_wait
 
 
 class Job(Hold):
-    """An item of a queue.  ``with`` it is done in the end, or back in its place after an exception.
+    """A queue item that this client is processing.
 
-    If this process dies, another one gets it.
+    As a context manager, a job is acknowledged when the block succeeds and requeued when it raises. If this
+    client's session ends first, the item is delivered to another consumer.
 
     Attributes:
-        item: the bytes that were put in.
-        attempt: how often it was taken, this time included.
+        item: The bytes that were passed to ``Queue.put``.
+        attempt: The number of deliveries of this item, including this one.
     """
 
     def __init__(self, loans: Loans, shelf: str, lent: Lent, client: object) -> None:
@@ -29,18 +30,23 @@ class Job(Hold):
         self.attempt = lent.attempt
 
     def done(self) -> RaftFuture[None]:
-        """It is done and gone.  Fails with a LockLostError if another one may have it."""
+        """Acknowledge the job, which removes the item from the queue.
+
+        Raises:
+            LockLostError: Through the future, if the job was lost first and may be delivered again.
+        """
 
         def check(was_ours: bool) -> None:
             if not was_ours:
                 raise LockLostError(
-                    f"an item of {self._shelf!r:.200} was done too late: another one may do it once more"
+                    f"an item of queue {self._shelf!r:.200} was acknowledged too late; another consumer may "
+                    "process it again"
                 )
 
         return self._end(commands.done(self._shelf, self._ticket), check)
 
     def requeue(self) -> RaftFuture[None]:
-        """Let another one do it; it keeps its place."""
+        """Return the item to its original position in the queue, so that it is delivered again."""
         return self.release()
 
     def give_back(self) -> RaftFuture[None]:
@@ -73,17 +79,20 @@ class Job(Hold):
 
 
 class Queue:
-    """Items in order.  Each is lent to one worker at a time, until he says that it is done."""
+    """A FIFO work queue with at-least-once delivery.
+
+    Each item is granted to one consumer at a time, and stays in the queue until a consumer acknowledges it.
+    """
 
     def __init__(self, client: object, loans: Loans, name: str) -> None:
-        """``Client.queue`` makes them."""
+        """Create a queue handle. Use ``Client.queue`` instead of calling this directly."""
         self._make = partial(Job, client=client)
         self._command = commands.take(name)
         self._loans = loans
         self._name = name
 
     def put(self, item: bytes) -> RaftFuture[int]:
-        """Put an item at the end; the result grows with each."""
+        """Append ``item`` to the queue, and return a future of a number that increases with each item."""
         promise = self._loans.core.promise("put")
         self._loans.core.send(commands.stock(self._name, item), promise.finish)
         return promise
@@ -95,9 +104,13 @@ class Queue:
     def take(self, timeout: float | None) -> RaftFuture[Job | None]: ...
 
     def take(self, timeout: float | None = None) -> RaftFuture[Any]:
-        """The first item that nobody has; None if there was none in ``timeout`` seconds."""
+        """Request the first available item, and return a future of its ``Job``.
+
+        Args:
+            timeout: Seconds to wait, after which the result is None. By default the wait is unlimited.
+        """
         timeout = checked_wait(timeout)
-        promise = self._loans.new_future(f"an item of {self._name!r:.200}")
+        promise = self._loans.new_future(f"take from queue {self._name!r:.200}")
         promise.asker = Asker(self._loans, self._name, self._make, promise, partial(promise.finish, None))
         self._loans.ask(promise.asker, self._command, timeout)
         return promise

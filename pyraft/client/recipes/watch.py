@@ -1,4 +1,4 @@
-"""Changes of the store as they happen, for ``for`` and ``async for``."""
+"""Watches: streams of changes to the key-value store."""
 
 from __future__ import annotations
 
@@ -20,24 +20,27 @@ if TYPE_CHECKING:
 
 
 class Watch:
-    """The whole state first, then what changed since, each key once as it is by then.
+    """An iterator over changes to keys, for use with ``for`` or ``async for``.
 
-    Nothing is lost in between, whichever servers fail.  Who is slow gets the changes of the meantime together.
-    ``close`` ends it, and so does the end of the client.
+    The first batch is a full snapshot, unless the watch resumes from a cursor. A watch survives the failure,
+    partition or removal of a server. If the consumer falls behind, updates are coalesced: it receives one
+    batch with the latest value of each changed key. Iteration ends when the watch or its client is closed.
     """
 
     def __init__(self, client: object, feed: Feed) -> None:
-        self._client = client  # which goes on as long as this one
+        self._client = client  # Keeps the client from being garbage collected.
         self._feed = feed
         feed.start()
 
     @property
     def cursor(self) -> str | None:
-        """Pass it as ``after`` to go on behind the changes that were taken last, in another program, too."""
+        """The position after the last delivered batch. Pass it to ``Client.watch`` as ``after`` to resume,
+        even in another process.
+        """
         return self._feed.cursor
 
     def close(self) -> None:
-        """Listen no more."""
+        """Stop watching and end the iteration."""
         self._feed.close()
 
     def __iter__(self) -> Watch:
@@ -69,7 +72,7 @@ class Watch:
 
 
 class Listener(Follower):
-    """Listens to the changes below a prefix."""
+    """An event stream of the changes to the keys under a prefix."""
 
     def __init__(
         self, runtime: Runtime, wire: Wire, servers: Servers, prefix: str, after: str | None = None
@@ -81,23 +84,23 @@ class Listener(Follower):
 
     @abstractmethod
     def changed(self, changes: Changes) -> None:
-        """That is what happened since the last call; on our thread."""
+        """Handle the changes since the previous call. Runs on the stream's thread."""
 
     def forget(self) -> None:
-        """What servers told before never happened, as far as they know; the whole state comes next."""
+        """Handle a reset: the cluster does not know the history reported so far, and a full snapshot follows."""
 
     @abstractmethod
     def end(self, error: RaftError | None) -> None:
-        """Nothing more comes."""
+        """Handle the end of the stream."""
 
     def close(self) -> None:
-        """Listen no more, and say so."""
+        """Stop the stream and call ``on_end``."""
         self.stop()
-        if not self._runtime.is_forked():  # whose locks may be taken for ever
+        if not self._runtime.is_forked():  # In a forked child, an inherited lock may never be released.
             self.end(None)
 
     def question(self) -> tuple[str, Mapping[str, str]]:
-        self._pieces = []  # of a state that was not told to its end
+        self._pieces = []  # Discard the pieces of a batch that was cut off.
         return self._target, {} if self._heard is None else {"last-event-id": self._heard}
 
     def take(self, id: str, data: dict[str, Any]) -> None:
@@ -106,7 +109,7 @@ class Listener(Follower):
             changes = _changes_of(self._pieces)
             self._pieces = []
             self._heard = id or str(changes.index)
-            if data.get("anew"):  # older servers do not say it
+            if data.get("anew"):  # Older servers do not send this field.
                 self.forget()
             self.changed(changes)
 
@@ -116,7 +119,7 @@ class Listener(Follower):
 
 
 class Feed(Listener):
-    """Listens for one ``Watch``.  What was not taken yet is put together, so that it never grows."""
+    """The stream behind a ``Watch``. Undelivered batches are coalesced, so no backlog builds up."""
 
     def __init__(
         self,
@@ -138,7 +141,10 @@ class Feed(Listener):
         self._error: RaftError | None = None
 
     def next(self) -> Promise[Changes | None]:
-        """What comes next; None at the end.  The same again until it was ``taken``: a wait may be given up."""
+        """Return a future of the next batch, or of None at the end of the stream.
+
+        The same future is returned until ``mark_delivered`` is called, so a canceled wait loses no changes.
+        """
         with self._lock:
             promise = self._next
             if promise is None:
@@ -152,19 +158,19 @@ class Feed(Listener):
             return promise
 
     def taken(self, changes: Changes) -> Changes:
-        """The program has them."""
+        """Record that the application has received ``changes``, and advance the cursor."""
         with self._lock:
             self._next = None
             self.cursor = self._cursor_of_next
         return changes
 
     def end(self, error: RaftError | None) -> None:
-        """Nothing more comes."""
+        """End the iteration, with ``error`` if the stream failed."""
         with self._lock:
             if not self._is_ended:
                 self._is_ended, self._error = True, error
             promise = self._next
-        if promise is not None:  # if it has changes that were not taken yet, the next one has the error
+        if promise is not None:  # If this future already holds a batch, the next one reports the error.
             promise.finish(None, error)
 
     def changed(self, changes: Changes) -> None:
@@ -179,7 +185,7 @@ class Feed(Listener):
 
 
 def together(first: Changes, then: Changes) -> Changes:
-    """One that does what both do, one after the other."""
+    """Return one batch with the same effect as applying both batches in order."""
     if then.is_whole:
         return then
     gone = {*then.deletes}
@@ -191,17 +197,17 @@ def together(first: Changes, then: Changes) -> Changes:
 
 
 def checked_cursor(after: Any) -> str | None:
-    """``after`` as a watch has it.
+    """Validate a watch cursor and return it.
 
     Raises:
-        ConfigError: it is no cursor.
+        ConfigError: ``after`` is neither a cursor nor None.
     """
     if after is None or (
         isinstance(after, str) and after.isascii() and after.isdecimal() and len(after) < 20
     ):
         return after
     raise ConfigError(
-        f"after={after!r:.80} is no cursor: use the cursor of a watch, or None for the whole state"
+        f"after must be the cursor of a watch, or None to start with a full snapshot, got {after!r:.80}"
     )
 
 
