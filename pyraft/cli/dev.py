@@ -129,8 +129,8 @@ def _introduce(members: list[_Member], home: Path, is_temporary: bool) -> None:
         f"data and logs: {home}"
         + (" (deleted on exit; specify a directory to keep them)" if is_temporary else "")
     )
-    say_next(f"try:  curl -X PUT -d red http://{members[0].clients}/v1/keys/color")
-    say_next(f"      curl http://{members[-1].clients}/v1/keys/color")
+    say_next(f"try:  curl -X PUT -d red http://{members[0].clients}/v1/keys/colour")
+    say_next(f"      curl http://{members[-1].clients}/v1/keys/colour")
     say_next(f"      pyraft status --servers {','.join(member.clients for member in members)}")
     say_next(f"dashboard:  http://{members[0].clients}/")
     if not are_ready:
