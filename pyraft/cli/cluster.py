@@ -428,7 +428,7 @@ def tls_contexts(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
             )
         return None
     # Import late: commands without TLS do not need these.
-    from ..client.http.transport import Contexts
+    from ..client.http.tls import Contexts
     from ..transport.tls import Tls, certificates_in
     from .process import find_place
 

@@ -443,7 +443,7 @@ def _context(tls: Any, runtime: Runtime) -> Callable[[], ssl.SSLContext]:
     import ssl
 
     from ..transport.tls import Tls
-    from .http.transport import Contexts
+    from .http.tls import Contexts
 
     if isinstance(tls, ssl.SSLContext):
         if tls.protocol == ssl.PROTOCOL_TLS_SERVER:

@@ -23,7 +23,7 @@ from ..errors import (
 )
 from ..store import commands
 from .futures import run_safely
-from .http.retry import outcome_of
+from .http.codec import outcome_of
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from ..errors import ConfigError, NotAppliedError, ReadTimeoutError, TransportError
 from ..runtime import NotifyChannel
 from ..store.codec import pack
-from .http import retry
+from .http.codec import fields_of, outcome_of
 from .http.endpoints import Servers
 from .http.retry import Patience, RetryPolicy, error_of, not_yet
 from .http.transport import Place, Question, Reply, Wire
@@ -157,7 +157,7 @@ class Reader:
             if reply.status != 200:
                 self._take_refusal(place, reply, batch)
                 return
-            _, index, answers, *_ = retry.fields_of(place, reply, 3)
+            _, index, answers, *_ = fields_of(place, reply, 3)
         except Exception as error:  # No error may kill the reader thread.
             if isinstance(error, TransportError):
                 self._patience.miss()
@@ -170,7 +170,7 @@ class Reader:
         self._retry.record_success()
         self._trouble = ""
         for reading, answer in zip(batch, answers, strict=False):
-            self._tell(reading, *retry.outcome_of(answer))
+            self._tell(reading, *outcome_of(answer))
         if not answers:
             self._go_on_elsewhere(NotAppliedError(f"{place} returned no results"))
 

@@ -20,7 +20,7 @@ from ..errors import (
 )
 from ..runtime import NotifyChannel
 from ..store.codec import pack
-from .http import retry
+from .http.codec import fields_of
 from .http.endpoints import Servers
 from .http.retry import Patience, RetryPolicy, error_of, is_for_another, not_yet
 from .http.transport import Question, Reply, TooLateError, Wire
@@ -200,7 +200,7 @@ class Conversation:
             if reply.status != 200:
                 self._take_refusal(reply, [], self._outbox.refuse_waiting)
                 return
-            _, session, most, *_ = retry.fields_of(self._retry.place, reply, 3)
+            _, session, most, *_ = fields_of(self._retry.place, reply, 3)
         except Exception as error:  # No error may kill the session thread.
             self._pause(error)
             return
@@ -228,7 +228,7 @@ class Conversation:
                     reply, batch, lambda error: self._outbox.refuse(batch, error, reply.is_closed_to_us)
                 )
                 return
-            _, index, answers, *_ = retry.fields_of(place, reply, 3)
+            _, index, answers, *_ = fields_of(place, reply, 3)
         except TooLateError:
             self._outbox.end(batch, is_known=True)
             return

@@ -7,7 +7,7 @@ one server at a time, so another server may accept the request.
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from ...errors import (
     CommandTooLargeError,
@@ -19,7 +19,6 @@ from ...errors import (
     StateFullError,
     UnsupportedProtocolError,
 )
-from ...store.codec import read_answer, unpack
 from .transport import Place, Reply
 
 if TYPE_CHECKING:
@@ -44,30 +43,6 @@ _FORGOTTEN_SECONDS = 10.0
 """Seconds after which earlier denials are forgotten, because the servers' settings may have changed."""
 _LEAST_REFUSALS = 3
 """Behind a load balancer, each connection to the same endpoint may reach a different server."""
-
-
-def outcome_of(answer: bytes) -> tuple[Any, RaftError | None]:
-    """Decode an encoded result into ``(value, None)`` or ``(None, error)``."""
-    try:
-        return read_answer(answer), None
-    except RaftError as error:
-        # The traceback would keep the future alive, and its frames are of no use to the caller.
-        return None, error.with_traceback(None)
-
-
-def fields_of(place: Place, reply: Reply, count: int) -> list[Any]:
-    """Decode a response body of the form ``[version, ...]`` with at least ``count`` fields.
-
-    Raises:
-        OutcomeUnknownError: The body has another form.
-    """
-    try:
-        fields = unpack(reply.body)
-    except ConfigError:
-        fields = None
-    if not isinstance(fields, list) or len(fields) < count or fields[0] != 1:
-        raise OutcomeUnknownError(f"{place} sent a response that is not in pyraft's format")
-    return fields
 
 
 class Pace:

@@ -1,4 +1,4 @@
-"""The HTTP transport: connections, TLS contexts, and server-sent events.
+"""The HTTP transport: connections, requests and server-sent events.
 
 A request's deadline covers the entire exchange, so a server that sends its response very slowly cannot extend
 it.
@@ -27,7 +27,6 @@ from io import BufferedReader, RawIOBase
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 from ...errors import NotDeliveredError, TransportError
-from ...transport.tls import Certificates, Tls, build_context
 
 if TYPE_CHECKING:
     from ...runtime import Runtime
@@ -476,27 +475,3 @@ def text_of(error: Exception) -> str:
     if getattr(error, "reason", None) in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
         return "the client is configured for TLS, but the server does not use TLS"
     return str(error) or type(error).__name__
-
-
-class Contexts:
-    """A source of TLS contexts that follows certificate rotation. Call it for each new connection.
-    Thread-safe.
-    """
-
-    def __init__(self, tls: Tls, runtime: Runtime) -> None:
-        """Build the initial context.
-
-        Raises:
-            ConfigError: The certificates or the key are invalid.
-        """
-        self._certificates = Certificates(runtime, tls, for_client=True)
-        self._latest = tls, build_context(tls, "connect")
-
-    def __call__(self) -> ssl.SSLContext:
-        """Return the context for the most recent valid certificate files."""
-        current = self._certificates.current()
-        tls, context = self._latest
-        if current is not tls:
-            context = build_context(current, "connect")
-            self._latest = current, context
-        return context
