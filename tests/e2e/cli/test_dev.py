@@ -128,7 +128,7 @@ def test_the_tour_prints_what_the_page_says_and_everybody_ends(tmp_path, page):
             )
         pids = ids_of(output)
         assert len(pids) == 3
-        assert "ended by signal 9" in output.read_text()
+        assert "was killed by signal 9" in output.read_text()
         assert f"  pyraft serve {tmp_path}/kept/n" in output.read_text()  # for another terminal
     eventually(lambda: not any(map(is_running, pids)), "all have ended")
 
@@ -150,7 +150,7 @@ def test_a_kept_cluster_is_started_as_it_was(tmp_path, capsys, monkeypatch, opti
     monkeypatch.setattr("signal.signal", lambda *arguments: None)  # it is this process's
     kept_cluster(tmp_path, 7000, extra=["n4", "n5"])  # those two have waited in vain before
     assert main(["dev", str(tmp_path), *options]) == 2
-    assert "start it with --servers 3 --members-port 7000, or name another" in capsys.readouterr().err
+    assert "Start it with --servers 3 --members-port 7000, or specify another" in capsys.readouterr().err
 
 
 def test_a_kept_cluster_may_have_lost_a_disk_or_a_member(tmp_path):

@@ -70,7 +70,7 @@ def test_a_state_machine_of_ones_own_has_no_locks(tmp_path, capsys):
     with running(tmp_path, size=1, fsm=KvFsm()) as (server,):
         for arguments in (["lock", "x", "--", "true"], ["get", "x"], ["list"], ["watch"]):
             assert main([arguments[0], "--servers", server.clients, *arguments[1:]]) == 2
-            assert "has a state machine of its own" in capsys.readouterr().err
+            assert "runs a custom state machine" in capsys.readouterr().err
 
 
 def test_the_program_ends_with_the_lock_and_the_lock_with_the_program(server):
@@ -127,7 +127,11 @@ def test_ctrl_z_leaves_neither_terminal_nor_lock_to_a_program_that_stands_still(
     command = [sys.executable, "-m", "pyraft", "lock", "z", "--", sys.executable, "-c", program]
     printed = b""
     with in_terminal(command, environment(PYRAFT_SERVERS=server.clients)) as (_, terminal):
-        for typed, answer in ((b"", b"begun"), (b"\x1a", b"goes on"), (b"again\n", b"niaga")):
+        for typed, answer in (
+            (b"", b"begun"),
+            (b"\x1a", b"resuming the suspended program"),
+            (b"again\n", b"niaga"),
+        ):
             os.write(terminal, typed)
             while answer not in printed:
                 assert select.select([terminal], [], [], PATIENCE)[0], printed

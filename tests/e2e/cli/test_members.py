@@ -38,7 +38,7 @@ def test_an_address_at_which_another_member_answers_is_named(pair, monkeypatch):
     said = change("add", "n3", address, code=3)
     assert f"expected n3 at {address}, but n2 responded" in said
     assert "Nothing was changed" in said
-    assert "`pyraft members` says whether" in change("add", "n3", address, "--timeout", "0.1", code=4)
+    assert "`pyraft members` to check whether" in change("add", "n3", address, "--timeout", "0.1", code=4)
 
 
 def test_the_port_for_clients_in_the_place_of_that_for_members_is_named(pair):

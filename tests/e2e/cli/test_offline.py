@@ -94,20 +94,20 @@ def test_entries_are_said_in_words_and_nothing_changes(tmp_path, capsys):
     lines = [line.split(None, 3)[3] for line in said.splitlines()[1:]]
     assert lines == [
         "members: n1 at 10.0.0.1:7000, n2 at 10.0.0.2:7000, n3 at 10.0.0.3:7000",
-        "the leader of term 1 begins",
+        "no-op from the new leader of term 1",
         "put 'colour' = 'red', delete 'old', if 'colour' has revision 0",
         r"put '\x1b[2J\r\n\u202e' = '\x1b[2J\r\n\u202e'",
-        "open a session that ends after 10 s of silence",
+        "open session with ttl 10 s",
         "session 5, command 1: add 5 to 'size'",
-        "session 5, command 2: ask for lock 'nightly', note 'host7'",
-        "into queue 'mails': 80 81 82 83 84 85 86 87 88 89 8a 8b 8c 8d 8e 8f … (40 bytes)",
-        "end session 5: silent in term 1",
+        "session 5, command 2: acquire lock 'nightly', note 'host7'",
+        "enqueue in 'mails': 80 81 82 83 84 85 86 87 88 89 8a 8b 8c 8d 8e 8f … (40 bytes)",
+        "end session 5: expired in term 1",
         "barrier",
     ]
     assert said.replace("\n", "").isprintable()
     some = pyraft(capsys, "log", folder, "--first", 3, "--last", 4, "--json").out.splitlines()
     assert [json.loads(line)["index"] for line in some] == [3, 4]
-    assert "n1 is whole" in pyraft(capsys, "check", folder).out
+    assert "n1 is intact" in pyraft(capsys, "check", folder).out
     assert json.loads(pyraft(capsys, "check", folder, "--json").out)["last_index"] == 10
     assert state_of(folder) == before
 
@@ -185,10 +185,7 @@ def test_where_no_copy_can_be_made_the_answer_says_how_to_go_on(tmp_path, capsys
     directory = tmp_path / ("n" * 240)  # the copy's name would be too long
     make(directory)
     before = state_of(directory)
-    assert (
-        "copy it elsewhere yourself, and use --no-copy"
-        in pyraft(capsys, "recover", directory, "--yes", code=1).err
-    )
+    assert "copy it elsewhere and use --no-copy" in pyraft(capsys, "recover", directory, "--yes", code=1).err
     assert state_of(directory) == before
     assert "done. Step 3" in pyraft(capsys, "recover", directory, "--yes", "--no-copy").out
 
@@ -198,7 +195,10 @@ def test_a_copy_beside_a_volume_may_go_with_its_container(tmp_path, capsys):
     with TemporaryDirectory(dir="/dev/shm") as volume:
         make(Path(volume) / "n1")
         (tmp_path / "n1").symlink_to(Path(volume) / "n1")
-        assert "It is on another disk" in pyraft(capsys, "recover", tmp_path / "n1", "--yes").out
+        assert (
+            "The copy is on a different file system"
+            in pyraft(capsys, "recover", tmp_path / "n1", "--yes").out
+        )
 
 
 def test_a_server_that_started_while_somebody_was_asked_is_not_copied(tmp_path, capsys, monkeypatch):
@@ -286,7 +286,7 @@ def test_damage_is_named_with_its_place_and_what_to_do(tmp_path, capsys):
     said = pyraft(capsys, "check", tmp_path / "n1", code=5).out
     assert "ends with 8 does not match" in said
     assert "ends with 28 does not match" in said
-    assert "What now: If the other servers have a quorum" in said
+    assert "To fix this: If the other servers have a quorum" in said
     assert len(json.loads(pyraft(capsys, "check", tmp_path / "n1", "--json", code=5).out)["damage"]) == 2
     pyraft(capsys, "log", tmp_path / "n1", code=5)
     pyraft(capsys, "recover", tmp_path / "n1", "--yes", code=5)

@@ -26,7 +26,7 @@ def test_a_read_fails_over_after_a_gateway_error(status, capsys):
 def test_a_watch_outlives_a_gateway_error(capsys):
     with proxy(502, 429, 504, 400, body=REFUSAL) as place:
         assert main(["watch", "--servers", place]) == 2
-    assert capsys.readouterr().err.count("It is tried again") == 1
+    assert capsys.readouterr().err.count("Retrying until interrupted") == 1
 
 
 @pytest.mark.parametrize("status", [500, 504])

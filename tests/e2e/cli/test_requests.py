@@ -106,7 +106,7 @@ def test_a_page_for_every_address_is_no_answer(capsys):
     with proxy(200, body=page, kind="text/html") as stranger, proxy(200, body=entry) as server:
         for arguments in (["get", "colour"], ["status"], ["list"], ["members"]):
             assert main([*arguments, "--servers", stranger]) == 2
-        assert "is it a server of pyraft's?" in capsys.readouterr().err
+        assert "check that --servers lists pyraft servers" in capsys.readouterr().err
         assert main(["put", "colour", "red", "--servers", stranger]) == 4
         assert main(["delete", "colour", "--servers", stranger]) == 4
         assert main(["get", "colour", "--servers", f"{stranger},{server}"]) == 0
@@ -169,7 +169,10 @@ def test_a_watch_says_that_its_member_is_cut_off(capsys):
     with proxy(200, 400, body=REFUSAL) as place:
         assert main(["watch", "--servers", place]) == 2
     said = capsys.readouterr().err
-    assert f"{place} gave no answer: it stops, or hears nothing of its cluster. It is tried again" in said
+    assert (
+        f"{place} closed the stream: it is shutting down or has lost contact with its cluster. Retrying"
+        in said
+    )
 
 
 def test_a_watch_that_nobody_answers_says_so_once(capsys):
@@ -177,7 +180,7 @@ def test_a_watch_that_nobody_answers_says_so_once(capsys):
     with proxy(503, 503, 503, 400, body=REFUSAL) as electing:
         assert main(["watch", "--servers", f"{electing},{nobody}"]) == 2
     said = capsys.readouterr().err
-    assert said.count("It is tried again until Ctrl-C") == 1
+    assert said.count("Retrying until interrupted with Ctrl-C") == 1
 
 
 def test_a_key_of_a_new_cluster_is_told_although_its_revision_is_an_old_one(capsys):

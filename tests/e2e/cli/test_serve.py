@@ -65,12 +65,12 @@ def test_settings_of_the_library_may_be_typed(tmp_path):
 @pytest.mark.parametrize(
     ("texts", "why"),
     [
-        (["heartbeat=3"], "names no setting: use one of heartbeat_timeout, "),
-        (["local_id=n2"], "names no setting"),
-        (["heartbeat_timeout"], "must be a finite number of seconds"),
+        (["heartbeat=3"], "unknown setting; use one of heartbeat_timeout, "),
+        (["local_id=n2"], "unknown setting"),
+        (["heartbeat_timeout"], "must be a number of seconds"),
         (["snapshot_threshold=1.5"], "must be an integer"),
-        (["pre_vote=off"], "is not true or false"),
-        (["commit_timeout=1", "commit_timeout=2"], "there is another value for it"),
+        (["pre_vote=off"], "must be true or false"),
+        (["commit_timeout=1", "commit_timeout=2"], "given more than once"),
     ],
     ids=lambda value: value[0] if isinstance(value, list) else "",
 )
@@ -107,7 +107,7 @@ def test_who_began_alone_is_told_to_join_from_now_on(tmp_path, caplog, more, is_
         _warn_alone(options, Configuration.of_voters(members))
     assert not caplog.records
     _warn_alone(options, Configuration.of_voters({"n1": "h:1", "n2": "h:2"}))
-    assert ("give it --join h:2" in caplog.text) is is_warned
+    assert ("Add --join h:2" in caplog.text) is is_warned
 
 
 def test_what_others_say_stays_on_its_line_of_the_log():
@@ -148,7 +148,7 @@ def test_members_may_be_written_with_blanks_and_in_lines(text):
 
 def test_a_list_without_this_server_shows_whom_it_names(tmp_path):
     arguments = ["serve", str(tmp_path), "--id", "n1", "--members", "N1=10.0.0.1:7000"]
-    with pytest.raises(End, match="names 'N1' and not this server 'n1'"):
+    with pytest.raises(End, match="lists 'N1' but not this server; add 'n1'"):
         _open(make_parser().parse_args(arguments))
 
 
@@ -156,7 +156,7 @@ def test_a_list_without_this_server_shows_whom_it_names(tmp_path):
 def test_a_list_out_of_a_variable_that_is_not_set_begins_no_cluster(tmp_path, empty):
     """Three servers would begin three clusters, and each would acknowledge what it is sent."""
     arguments = ["serve", str(tmp_path / "n1"), "--id", "n1", "--clients", "127.0.0.1:0", "--members", empty]
-    with pytest.raises(End, match="each server would begin a cluster of its own"):
+    with pytest.raises(End, match="each server would bootstrap its own cluster"):
         _open(make_parser().parse_args(arguments))
     assert not os.listdir(tmp_path)
 
@@ -170,7 +170,7 @@ def test_a_volume_that_is_mounted_on_another_level_is_no_new_server(tmp_path, fi
         _open(make_parser().parse_args(["serve", str(directory), "--id", id, *ports, *more])).stop()
 
     start(tmp_path / "volume" / first)
-    with pytest.raises(End, match="has no server's log, and that of 'n1' is in '.*volume"):
+    with pytest.raises(End, match="contains no server data, but the data of 'n1' is in '.*volume"):
         start(tmp_path / "volume" / then)
     start(tmp_path / "volume" / first)
     start(tmp_path / "volume" / then, "n2")

@@ -46,7 +46,7 @@ def test_a_value_is_never_what_a_closed_or_endless_input_has(capsys, monkeypatch
     with open("/dev/zero", encoding="latin-1") as endless:
         monkeypatch.setattr("sys.stdin", endless)
         assert main(["put", "x", "-", *nobody]) == 2
-    assert "more than 3145728 bytes" in capsys.readouterr().err
+    assert "exceeds 3145728 bytes" in capsys.readouterr().err
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(bytes(LARGEST_MESSAGE_BYTES))))
     assert main(["put", "x", "-", *nobody]) == 3  # that much is sent
 

@@ -8,7 +8,7 @@ import ssl
 import pytest
 
 from pyraft import Client, ConfigError, RaftError
-from pyraft.client.http.transport import Contexts
+from pyraft.client.http.tls import Contexts
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.server import Rights, Server
 from pyraft.transport import GrpcTransport, TcpTransport, Tls

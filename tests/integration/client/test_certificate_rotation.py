@@ -68,11 +68,11 @@ def test_a_command_whose_certificate_is_refused_was_not_done(homes, capsys):
         for command in (["put", "x", "1"], ["get", "x"]):
             for own in ([], strange):
                 assert main([*command, *arguments, *own]) == 3
-                assert "does it want another certificate?" in capsys.readouterr().err
+                assert "may require a different client certificate" in capsys.readouterr().err
         strange_tls = Tls(other.certificate, other.private_key, tls.ca)
         with (
             Client(server.clients, tls=strange_tls, timeout=0.5) as client,
-            pytest.raises(NotAppliedError, match="does it want another certificate"),
+            pytest.raises(NotAppliedError, match="may require a different client certificate"),
         ):
             client.put("x", b"1").result()
 
@@ -98,10 +98,10 @@ def test_the_file_that_cannot_be_used_is_named(homes):
     first, second = home / "first", home / "second"
     (home / "note").write_text("not PEM")
     for other, said in (
-        ({"ca": home / "none"}, "--ca '.*none' cannot be read: No such file"),
-        ({"certificate": home / "note"}, "--certificate '.*note' is not PEM"),
-        ({"ca": first / "key.pem"}, "--ca '.*key.pem' holds no certificate"),
-        ({"key": None}, "no private key in '.*cert.pem': name its file with --key"),
+        ({"ca": home / "none"}, "failed to read --ca '.*none': No such file"),
+        ({"certificate": home / "note"}, "--certificate '.*note' is not a PEM file"),
+        ({"ca": first / "key.pem"}, "--ca '.*key.pem' contains no certificate"),
+        ({"key": None}, "no private key in '.*cert.pem'; specify the key file with --key"),
         ({"key": second / "key.pem"}, "do not match"),
     ):
         with pytest.raises(End, match=said):

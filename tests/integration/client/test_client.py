@@ -302,9 +302,9 @@ def test_a_server_that_never_answers_has_done_nothing_without_a_session():
     ):
         write, read = client.put("x", b"1"), client.get("x")
         # Opening a session changes nothing that a caller asked for.
-        with pytest.raises(NotAppliedError, match="was asked, and has not answered yet"):
+        with pytest.raises(NotAppliedError, match="has not responded yet"):
             write.result(PATIENCE)
-        with pytest.raises(ReadTimeoutError, match="was asked, and has not answered yet"):
+        with pytest.raises(ReadTimeoutError, match="has not responded yet"):
             read.result(PATIENCE)
 
 

@@ -121,8 +121,8 @@ def test_who_does_not_hear_whether_he_has_a_lock_may_ask_again():
             text = str(wait().exception(PATIENCE))
             while "nothing was changed" in text:  # the one before is still on its way
                 text = str(wait().exception(PATIENCE))
-            assert "ask again" in text
-            assert "read the state" not in text
+            assert "safe to retry" in text
+            assert "Read the state" not in text
 
 
 def test_no_session_is_opened_before_an_earlier_one_is_over():
@@ -234,5 +234,5 @@ def test_after_the_end_of_a_session_comes_another_one():
 def test_an_answer_that_is_no_answer_of_pyraft_ends_in_time():
     with Mock(lambda *request: (200, b"<html>")).running() as place, Client(place, timeout=0.3) as client:
         for future in (client.put("x", b"1"), client.get("x")):
-            with pytest.raises((NotAppliedError, TimeoutError), match=r"not of pyraft|not applied"):
+            with pytest.raises((NotAppliedError, TimeoutError), match=r"not in pyraft's format|not applied"):
                 future.result(PATIENCE)

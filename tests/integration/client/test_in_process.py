@@ -93,7 +93,7 @@ def test_a_state_machine_of_ones_own_gets_no_commands_of_a_store(tmp_path):
             lambda: client.lock("name").acquire(),
             lambda: client.queue("name").take(),
         ):
-            with pytest.raises(UnsupportedProtocolError, match="state machine of its own.*use call"):
+            with pytest.raises(UnsupportedProtocolError, match="custom state machine.*use call"):
                 call().result()
         assert client.apply(b"mine").result() == b"mine"
 
@@ -151,7 +151,7 @@ def test_it_takes_the_settings_of_a_client(tmp_path):
         with server.client(ttl=3.0) as client:
             client.put("key", b"").result()
             assert [round(ttl, 3) for ttl in server.fsm.open.values()] == [3.0]
-        with pytest.raises(ConfigError, match="ttl=0 is no number of seconds"):
+        with pytest.raises(ConfigError, match="ttl must be between 0.1 and 86400 seconds, got 0"):
             server.client(ttl=0)
 
 

@@ -82,7 +82,7 @@ def test_who_has_too_many_commands_waiting_can_give_back_all_the_same(clients, m
     ask_server = wire.ask
     monkeypatch.setattr(wire, "ask", lambda *question: may_go_on.wait(PATIENCE) and ask_server(*question))
     futures = []
-    with pytest.raises(NotAppliedError, match="wait already"):
+    with pytest.raises(NotAppliedError, match="already has 3 pending commands"):
         while True:
             futures.append(one.add("full"))
     released = hold.release()

@@ -25,7 +25,7 @@ from pyraft import (
     query,
 )
 from pyraft.client.context import ClientRuntime
-from pyraft.client.http import endpoints
+from pyraft.client.http import retry
 from pyraft.client.http.transport import Reply, Wire
 from pyraft.client.recipes.grants import Lent
 from pyraft.errors import NotDeliveredError, TransportError
@@ -193,7 +193,7 @@ def test_who_waits_again_after_he_gave_up_is_told_so(comes):
         waiting.cancel()
         await asyncio.wait([waiting])
         assert waiting.cancelled()
-        with pytest.raises(NotAppliedError, match="given up"):
+        with pytest.raises(NotAppliedError, match="canceled earlier"):
             await asyncio.wait_for(wait_for(taking), PATIENCE)
         may_come.set()
 
@@ -324,7 +324,7 @@ def test_the_end_of_a_client_waits_for_no_call_that_it_refused(monkeypatch):
     gc.disable()
     try:
         for call in (client.list, lambda: client.update("x", lambda old: old)):
-            with pytest.raises(NotAppliedError, match="wait already"):
+            with pytest.raises(NotAppliedError, match="already has 3 pending reads"):
                 call()
         assert in_thread(client._core.finish_chains)() is None
     finally:
@@ -530,7 +530,7 @@ class Silent(Down):
 
 def test_one_that_is_silent_leaves_time_for_the_others(monkeypatch):
     """However long the trouble was: in the session's life, and before the end of a read."""
-    monkeypatch.setattr(endpoints, "_SLOW_SECONDS", 0.0)  # as if each had used up its time
+    monkeypatch.setattr(retry, "_SLOW_SECONDS", 0.0)  # as if each had used up its time
     wire = Silent()
     with Client.over(lambda: wire, ClientRuntime(), timeout=9.0, ttl=TTL) as client:
         client.get("x").result()

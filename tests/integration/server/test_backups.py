@@ -53,7 +53,7 @@ def test_a_backup_brings_back_what_was_there(follower, tmp_path, capsys):
         assert ask(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE).status == 204
     ask(follower, "PUT", "/v1/keys/colour", b"red")
     said = pyraft("backup", file, server=follower, capsys=capsys)
-    assert "checked" in said.out
+    assert "verified" in said.out
     assert check_backup(file).size > 6 * len(MEGABYTE)
 
     ask(follower, "PUT", "/v1/keys/colour", b"blue")

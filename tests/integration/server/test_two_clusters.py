@@ -46,8 +46,8 @@ def test_a_restore_replaces_no_other_cluster_than_it_says(clusters, restore):
     for servers in ((second, other), (other, first), (first, other)):
         places = [server.clients for server in servers]
         said = restore(*places, code=2)
-        assert f"n1 at {places[1]} belongs to another cluster than " in said
-        assert "name members of one cluster in --servers. Nothing was changed" in said
+        assert f"n1 at {places[1]} is not in the same cluster as " in said
+        assert "List members of only one cluster in --servers. Nothing was changed" in said
     assert [value_in(cluster) for cluster in clusters] == [b"production", b"staging"]
 
 
@@ -58,6 +58,6 @@ def test_a_restore_through_a_tunnel_does_not_end_at_a_server_of_this_machine(clu
     about = gateway._about
     monkeypatch.setattr(gateway, "_about", lambda: {**about(), "clients": other.clients})
     said = restore(second.clients, code=2)
-    assert f"n1 at {other.clients} belongs to another cluster than n2" in said
+    assert f"n1 at {other.clients} is not in the same cluster as n2" in said
     assert value_in(clusters[1]) == b"staging"
     restore(second.clients, first.clients, code=0)
