@@ -24,8 +24,8 @@ def test_the_port_for_members_is_named_as_such(tmp_path, capsys):
     with running(tmp_path, 1) as (server,):
         address = server.raft.status().address
         assert main(["get", "x", "--servers", address, "--timeout", "0.3"]) == 3
-        assert "Is that the port for members?" in capsys.readouterr().err
-        with Client(address, timeout=0.5) as client, pytest.raises(NotAppliedError, match="port for members"):
+        assert "its client port and not its member port" in capsys.readouterr().err
+        with Client(address, timeout=0.5) as client, pytest.raises(NotAppliedError, match="member port"):
             client.put("x", b"1").result()
 
 
@@ -37,7 +37,7 @@ def test_who_forgets_tls_or_has_too_much_of_it_is_told(tmp_path, capsys):
     with running(tmp_path / "without", 1) as (server,):
         arguments = ["--servers", server.clients, "--timeout", "0.3", "--ca", str(tmp_path / "ca.pem")]
         assert main(["get", "x", *arguments]) == 3
-        assert "it speaks no TLS" in capsys.readouterr().err
+        assert "the server does not use TLS" in capsys.readouterr().err
 
 
 def test_a_token_may_come_out_of_a_file_with_its_line_end(tmp_path, capsys, monkeypatch):
@@ -66,16 +66,16 @@ def test_servers_may_come_out_of_a_file(tmp_path, monkeypatch, between):
 @pytest.mark.parametrize(
     ("arguments", "hint"),
     [
-        (["dev", __file__], "Name a directory"),
-        (["dev", f"{__file__}/below"], "Name a directory"),
-        (["dev", "--clients-port", "65534"], "1 to 65535"),
-        (["dev", "--clients-port", "7001"], "leave 3 between them"),
+        (["dev", __file__], "Specify a writable directory"),
+        (["dev", f"{__file__}/below"], "Specify a writable directory"),
+        (["dev", "--clients-port", "65534"], "between 1 and 65535"),
+        (["dev", "--clients-port", "7001"], "at least 3 apart"),
         (["serve", "never-made", "--id", "n1", "--clients", "0.0.0.0:0"], "pass --insecure"),
-        (["put", "x", "1", "--token", "two\nlines"], "the token is no text"),
-        (["restore", "no-such-file"], "cannot be read"),
-        (["backup", "-"], "name one, and copy or compress it then"),
-        (["backup", "/dev/null"], "name one, and copy or compress it then"),
-        (["backup", "no-such-folder/file"], "make it first"),
+        (["put", "x", "1", "--token", "two\nlines"], "the token must consist of printable ASCII"),
+        (["restore", "no-such-file"], "failed to read"),
+        (["backup", "-"], "Write to a file, then copy or compress it"),
+        (["backup", "/dev/null"], "Write to a file, then copy or compress it"),
+        (["backup", "no-such-folder/file"], "create it first"),
     ],
     ids=lambda value: " ".join(value[:1]) if isinstance(value, list) else value,
 )
@@ -90,7 +90,7 @@ def test_the_answer_says_what_to_do(arguments, hint, capsys, monkeypatch):
 @pytest.mark.parametrize("host", ["db..example", "x" * 64, "m\udcc3ller"], ids=ascii)
 def test_a_host_that_cannot_be_is_no_traceback(host, capsys):
     assert main(["get", "x", "--servers", f"{host}:7100", "--timeout", "0.1"]) == 3
-    assert "cannot be reached" in capsys.readouterr().err
+    assert "failed to connect" in capsys.readouterr().err
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="there is none on this system")
@@ -122,15 +122,13 @@ def test_a_path_out_of_a_variable_that_is_not_set_is_none(typed, tmp_path, monke
     monkeypatch.chdir(tmp_path)
     with pytest.raises(SystemExit, match="2"):
         main(typed)
-    assert "the path is empty: is a variable not set?" in capsys.readouterr().err
+    assert "the path is empty; check for an unset variable" in capsys.readouterr().err
     assert not os.listdir(tmp_path)
 
 
 def test_a_servers_directory_is_no_backup(tmp_path, capsys):
     assert main(["restore", str(tmp_path), "--yes"]) == 2
-    assert (
-        "is a directory, and a backup is the file that `pyraft backup` has written" in capsys.readouterr().err
-    )
+    assert "is a directory, but a backup is a file written by `pyraft backup`" in capsys.readouterr().err
 
 
 def test_a_certificate_is_not_left_out_without_a_word(capsys):
