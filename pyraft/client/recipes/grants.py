@@ -145,7 +145,7 @@ class Loans:
             ticket = asker.ticket
             self._line.pop(ticket, None)
         if ticket:
-            self.give_back(commands.back(asker.shelf, ticket), asker.session)
+            self.give_back(commands.release(asker.shelf, ticket), asker.session)
         return True
 
     @property
@@ -219,7 +219,7 @@ class Loans:
             else:
                 is_over = asker.is_over
         if is_over:
-            self.give_back(commands.back(asker.shelf, ticket), self.session)
+            self.give_back(commands.release(asker.shelf, ticket), self.session)
             return
         if lent is not None:
             self._lend(asker, lent)
@@ -238,7 +238,7 @@ class Loans:
         applied.
         """
         if isinstance(value, list):
-            self.give_back(commands.back(shelf, value[0]), self.session)
+            self.give_back(commands.release(shelf, value[0]), self.session)
 
     def heard(self, lent: Lent) -> None:
         """Handle a notification that a ticket was granted."""
@@ -266,7 +266,7 @@ class Loans:
             self._unsure.append((asker, lent))
             return _nothing
         if asker.is_over:
-            return partial(self.give_back, commands.back(asker.shelf, lent.ticket), self.session)
+            return partial(self.give_back, commands.release(asker.shelf, lent.ticket), self.session)
         asker.is_over = True
         hold = self._holds[lent.ticket] = asker.make(self, asker.shelf, lent)
         return partial(self._hand_over, asker, hold)
@@ -451,7 +451,7 @@ class Hold:
         if self._loans.is_sure:
             return False
         if self.lose():  # The session may still be alive, so release the grant explicitly.
-            self._loans.give_back(commands.back(self._shelf, self._ticket), self._session)
+            self._loans.give_back(commands.release(self._shelf, self._ticket), self._session)
         return True
 
     @property
@@ -466,7 +466,7 @@ class Hold:
 
     def release(self) -> RaftFuture[None]:
         """Release the grant, and return a future that completes once other clients can acquire it."""
-        return self._end(commands.back(self._shelf, self._ticket), lambda _: None)
+        return self._end(commands.release(self._shelf, self._ticket), lambda _: None)
 
     def leave(self) -> RaftFuture[bool]:
         """Release the grant at the end of a ``with`` block.
@@ -481,7 +481,7 @@ class Hold:
         def was_lost(was_ours: bool | None) -> bool:
             return not was_ours and now() < until and not core.is_closed
 
-        return self._end(commands.back(self._shelf, self._ticket), was_lost)
+        return self._end(commands.release(self._shelf, self._ticket), was_lost)
 
     def lose(self) -> bool:
         """Mark the grant as lost and run the callbacks. Return False if it was already lost or released."""

@@ -57,7 +57,7 @@ class Lock:
         """Create a lock handle. Use ``Client.lock`` instead of calling this directly."""
         if type(slots) is not int or slots < 1:
             raise ConfigError(f"slots must be a positive integer, got {slots!r:.80}")
-        self._command = commands.take(name, slots, note)
+        self._command = commands.acquire(name, slots, note)
         self._make = partial(Hold, client=client)
         self._loans = loans
         self._name = name

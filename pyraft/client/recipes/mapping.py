@@ -284,7 +284,7 @@ class Copy(Listener):
         self._merge({}, [key], revision)
 
     def changed(self, changes: Changes) -> None:
-        if changes.is_whole:
+        if changes.is_full:
             self._begin_anew(changes)
         else:
             self._merge(changes.puts, changes.deletes, changes.index)

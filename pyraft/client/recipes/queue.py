@@ -43,7 +43,7 @@ class Job(Hold):
                     "process it again"
                 )
 
-        return self._end(commands.done(self._shelf, self._ticket), check)
+        return self._end(commands.ack(self._shelf, self._ticket), check)
 
     def requeue(self) -> RaftFuture[None]:
         """Return the item to its original position in the queue, so that it is delivered again."""
@@ -87,14 +87,14 @@ class Queue:
     def __init__(self, client: object, loans: Loans, name: str) -> None:
         """Create a queue handle. Use ``Client.queue`` instead of calling this directly."""
         self._make = partial(Job, client=client)
-        self._command = commands.take(name)
+        self._command = commands.acquire(name)
         self._loans = loans
         self._name = name
 
     def put(self, item: bytes) -> RaftFuture[int]:
         """Append ``item`` to the queue, and return a future of a number that increases with each item."""
         promise = self._loans.core.promise("put")
-        self._loans.core.send(commands.stock(self._name, item), promise.finish)
+        self._loans.core.send(commands.enqueue(self._name, item), promise.finish)
         return promise
 
     @overload

@@ -186,11 +186,11 @@ class Feed(Listener):
 
 def together(first: Changes, then: Changes) -> Changes:
     """Return one batch with the same effect as applying both batches in order."""
-    if then.is_whole:
+    if then.is_full:
         return then
     gone = {*then.deletes}
     puts = {key: entry for key, entry in first.puts.items() if key not in gone} | then.puts
-    if first.is_whole:
+    if first.is_full:
         return Changes(then.index, puts, [], True)
     deletes = [key for key in first.deletes if key not in then.puts and key not in gone]
     return Changes(then.index, puts, deletes + then.deletes, False)

@@ -90,7 +90,7 @@ def _from_store(store: Store, read: Any) -> Any:
         case ["holders", str(shelf), *_]:
             return [list(holder) for holder in store.holders(shelf)]
         case ["loans", int(session), _, list(tickets), *_]:
-            return [list(loan) for loan in store.loans(session) if loan.ticket in tickets]
+            return [list(loan) for loan in store.grants(session) if loan.ticket in tickets]
         case ["loans", int(session), *_]:
-            return [list(loan) for loan in store.loans(session)]
+            return [list(loan) for loan in store.grants(session)]
     raise ConfigError("this member does not recognize the read, or its arguments are invalid")

@@ -75,7 +75,7 @@ def _state_of(gateway: Gateway) -> tuple[int | None, ...]:
     store, sessions = gateway.store, gateway.fsm
     of_store: tuple[int | None, ...] = (None,) * 5
     if store is not None:
-        sizes, lent = store.sizes(), store.lent()
+        sizes, lent = store.sizes(), store.granted()
         of_store = (*sizes, lent, max(sizes.tickets - lent, 0))
     if not isinstance(sessions, Sessions):
         return (*of_store, None, None)

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from math import inf
 
 from ...errors import ConfigError, SessionEndedError
-from ...store import Loan, Sessions, Store
+from ...store import Grant, Sessions, Store
 from ...store.codec import pack, unpack_request
 from ..gateway.gateway import Gateway
 from ..gateway.reads import check_reads, is_query
@@ -112,7 +112,7 @@ async def _follow(
     told: set[int] | None = None  # The tickets that have been sent to the client.
     while not watches.is_over:
         news = watches.news
-        loans = store.loans(session)
+        loans = store.grants(session)
         if not sessions.is_open(session, ttl=ttl):
             await send(_event({"ended": True}))
             return
@@ -125,7 +125,7 @@ async def _follow(
             return
 
 
-def _pieces(loans: Iterable[Loan], is_whole: bool) -> Iterator[dict[str, object]]:
+def _pieces(loans: Iterable[Grant], is_whole: bool) -> Iterator[dict[str, object]]:
     """Yield the grants as one event, or as several if they are large."""
     shown: list[dict[str, object]] = []
     size = 0

@@ -244,9 +244,9 @@ class Watches:
                     return
                 continue
             before, cursor = cursor, changes.index
-            self._gateway.requests.watches_restarted += changes.is_whole and (before is not None or is_anew)
+            self._gateway.requests.watches_restarted += changes.is_full and (before is not None or is_anew)
             # An empty full snapshot must still be sent, because the client has to discard its keys.
-            if before is not None and not (changes.is_whole or changes.puts or changes.deletes):
+            if before is not None and not (changes.is_full or changes.puts or changes.deletes):
                 continue
             pieces = 0
             next_id = encode_cursor(Cursor(cursor, self._history_at(cursor)))
@@ -373,7 +373,7 @@ def _events(changes: Changes, head: str, is_anew: bool) -> Iterator[bytes]:
         is_last = entry is None
         data = {
             "index": changes.index,
-            "whole": changes.is_whole and is_first,
+            "whole": changes.is_full and is_first,
             "puts": puts,
             "deletes": changes.deletes if is_last else [],
             "more": not is_last,
