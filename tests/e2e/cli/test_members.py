@@ -43,14 +43,14 @@ def test_an_address_at_which_another_member_answers_is_named(pair, monkeypatch):
 
 def test_the_port_for_clients_in_the_place_of_that_for_members_is_named(pair):
     change = pair[2]
-    assert "perhaps that is its port for clients" in change("add", "n3", change.clients, code=3)
+    assert "perhaps that is its client port" in change("add", "n3", change.clients, code=3)
 
 
 def test_who_cannot_lead_is_refused_and_nothing_else(pair):
     change = pair[2]
     change("lead", "n1")
     change("demote", "n2")
-    assert "it is not a voter; `pyraft members promote` lets it vote" in change("lead", "n2", code=1)
+    assert "it is not a voter; `pyraft members promote` first" in change("lead", "n2", code=1)
 
 
 def test_a_voter_loses_its_vote_and_gets_the_address_that_was_typed(pair):
