@@ -63,8 +63,9 @@ _NAMED = ("/v1/keys/", "/v1/members/")
 
 
 def code_of(status: int, codes: Mapping[int, int] = CODES) -> int:
-    """Return the exit code for an HTTP status. An unlisted 5xx, such as a proxy's 524, leaves the outcome
-    unknown.
+    """Return the exit code for an HTTP status.
+
+    An unlisted 5xx, such as a proxy's 524, leaves the outcome unknown.
     """
     return codes.get(status, UNKNOWN if status >= 500 else USAGE)
 
@@ -347,8 +348,9 @@ class Cluster:
 
 
 def _check_of(cluster: dict[str, Any], place: Place, there: dict[str, Any]) -> None:
-    """Verify that the member at ``endpoint`` belongs to ``cluster``. Ids such as n1 are not unique across
-    clusters.
+    """Verify that the member at ``endpoint`` belongs to ``cluster``.
+
+    Ids such as n1 are not unique across clusters.
 
     Raises:
         ExitError: The member belongs to another cluster.

@@ -115,8 +115,9 @@ def _store_command(command: list[Any]) -> str:
 
 
 def short(value: Any) -> str:
-    """Return a truncated ``repr`` of ``value``. Bytes are shown as text if they are UTF-8, and otherwise in
-    hex.
+    """Return a truncated ``repr`` of ``value``.
+
+    Bytes are shown as text if they are UTF-8, and otherwise in hex.
     """
     if isinstance(value, bytes):
         try:

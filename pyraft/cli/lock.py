@@ -33,8 +33,9 @@ _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
 def lock(options: Namespace) -> int:
-    """Run the program and return its exit code. Exit with 1 if the wait times out, or with 4 if the lock is
-    lost.
+    """Run the program and return its exit code.
+
+    Exit with 1 if the wait times out, or with 4 if the lock is lost.
     """
     runtime = ClientRuntime()
     new_wire = partial(HttpWire, runtime, token_of(options), tls_contexts(options))
@@ -161,8 +162,9 @@ class _Foreground:
 
 
 def _is_suspended(process: subprocess.Popen[bytes]) -> bool:
-    """Return whether the program was suspended with Ctrl-Z. The shell does not notice that and cannot resume
-    it.
+    """Return whether the program was suspended with Ctrl-Z.
+
+    The shell does not notice that and cannot resume it.
     """
     if not hasattr(os, "waitid"):  # macOS lacks it before Python 3.13.
         return False

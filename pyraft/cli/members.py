@@ -18,8 +18,9 @@ reason.
 
 
 def status(options: Namespace) -> int:
-    """Print a row for each member, and any warnings on stderr. Exit with 1 if the cluster cannot accept
-    writes.
+    """Print a row for each member, and any warnings on stderr.
+
+    Exit with 1 if the cluster cannot accept writes.
     """
     try:
         found = Cluster(options).get_json("/v1/status")

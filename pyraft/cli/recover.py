@@ -61,8 +61,9 @@ def recover(options: Namespace) -> int:
 
 
 def _is_of_store(found: Stopped) -> bool:
-    """Return whether the state machine is a ``Store``. The CLI cannot apply the log of a custom state
-    machine.
+    """Return whether the state machine is a ``Store``.
+
+    The CLI cannot apply the log of a custom state machine.
     """
     newest, store = found.newest, found.store
     if newest is not None:

@@ -101,8 +101,9 @@ class Worker:
     """A thread that runs submitted calls in order. It starts on first use."""
 
     def __init__(self, runtime: Runtime, name: str, may_wait: bool = False) -> None:
-        """Create a worker. Set ``may_wait`` if it runs application code, which may wait for the client's
-        futures.
+        """Create a worker.
+
+        Set ``may_wait`` if it runs application code, which may wait for the client's futures.
         """
         self._runtime = runtime
         self._name = name
@@ -151,8 +152,9 @@ def _dispose(call: Call | None) -> None:
 
 
 class Alarms:
-    """A dedicated timer thread, so that deadlines fire even while other threads are blocked. Calls must not
-    block.
+    """A dedicated timer thread, so that deadlines fire even while other threads are blocked.
+
+    Calls must not block.
     """
 
     def __init__(self, runtime: Runtime) -> None:

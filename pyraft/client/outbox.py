@@ -145,8 +145,9 @@ class Outbox:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no caller is waiting. Releases that no caller waits for do not count: closing the session
-        has the same effect.
+        """Whether no caller is waiting.
+
+        Releases that no caller waits for do not count: closing the session has the same effect.
         """
         now = self._runtime.now()
         with self._lock:
@@ -170,8 +171,9 @@ class Outbox:
         return is_needed
 
     def _is_too_late(self, command: Command) -> bool:
-        """Return whether the command's session has ended. In another session or cluster, it could affect the
-        wrong grant.
+        """Return whether the command's session has ended.
+
+        In another session or cluster, it could affect the wrong grant.
         """
         return command.session not in ("", self.session)
 

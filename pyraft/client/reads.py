@@ -97,8 +97,9 @@ class Reader:
         self._news.poke()
 
     def join(self, timeout: float | None) -> None:
-        """Wait for the thread to exit. Reads still pending after ``timeout`` fail now, because their timers
-        are about to stop.
+        """Wait for the thread to exit.
+
+        Reads still pending after ``timeout`` fail now, because their timers are about to stop.
         """
         if self._task is None or self._task.join(timeout):
             return

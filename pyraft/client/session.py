@@ -128,8 +128,9 @@ class Conversation:
                 self._task = self._runtime.spawn("pyraft-client-commands", self._run)
 
     def close(self) -> None:
-        """Reject new commands, and close the session once the pending ones finish. Thread-safe and
-        non-blocking.
+        """Reject new commands, and close the session once the pending ones finish.
+
+        Thread-safe and non-blocking.
         """
         self._is_closing = True
         if self._outbox.is_empty:
@@ -298,8 +299,9 @@ class Conversation:
         del self._to_end[0]
 
     def _say_farewell(self, address: str) -> None:
-        """Try briefly to close a session and release its grants. If that fails, the session expires on its
-        own.
+        """Try briefly to close a session and release its grants.
+
+        If that fails, the session expires on its own.
         """
         deadline = self._runtime.now() + _FAREWELL_SECONDS
         while (left := deadline - self._runtime.now()) > 0:

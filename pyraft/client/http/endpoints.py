@@ -115,8 +115,9 @@ class Servers:
         self._look_at = min(self._look_at, self._looked_at + _SOON_SECONDS)
 
     def avoid(self, place: Place) -> None:
-        """Skip an endpoint that is unreachable or denies access. The period doubles with each repeated
-        failure.
+        """Skip an endpoint that is unreachable or denies access.
+
+        The period doubles with each repeated failure.
         """
         if not self._is_avoided(place):
             _, before = self._avoided.get(place, (0.0, _AVOID_SECONDS / 2))

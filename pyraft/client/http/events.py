@@ -62,8 +62,9 @@ class Follower(ABC):
         self._wire.close()
 
     def _listen(self, place: Place) -> RaftError | None:
-        """Read events from ``endpoint`` until the stream ends. Return an error if other servers would reject
-        it too.
+        """Read events from ``endpoint`` until the stream ends.
+
+        Return an error if other servers would reject it too.
         """
         target, headers = self.question()
         try:

@@ -9,8 +9,9 @@ from ...transport.tls import Certificates, Tls, build_context
 
 
 class Contexts:
-    """A source of TLS contexts that follows certificate rotation. Call it for each new connection.
-    Thread-safe.
+    """A source of TLS contexts that follows certificate rotation.
+
+    Call it for each new connection. Thread-safe.
     """
 
     def __init__(self, tls: Tls, runtime: Runtime) -> None:

@@ -217,8 +217,9 @@ class HttpWire(Wire):
             self._is_busy = False
 
     def _begin(self, place: Place, question: Question, silence: float) -> HTTPResponse:
-        """Send a streaming request. A timeout doubles the next attempt's limit, because the network may be
-        slow.
+        """Send a streaming request.
+
+        A timeout doubles the next attempt's limit, because the network may be slow.
         """
         until = self._runtime.now() + min(self._begin_seconds, silence)
         try:

@@ -234,8 +234,9 @@ class Loans:
             asker.tell_too_late(None)
 
     def _answered_late(self, shelf: str, value: Any) -> None:
-        """Release a ticket whose response arrived after the timeout. ``value`` is 0 if the command was never
-        applied.
+        """Release a ticket whose response arrived after the timeout.
+
+        ``value`` is 0 if the command was never applied.
         """
         if isinstance(value, list):
             self.give_back(commands.release(shelf, value[0]), self.session)
@@ -379,8 +380,9 @@ class News(Follower):
             self._heard(Lent(loan["ticket"], loan["token"], b64decode(loan["item"]), loan["attempt"]))
 
     def fail(self, error: RaftError) -> bool:
-        """Request a keepalive and retry. If the session has expired, the keepalive detects it and stops this
-        stream.
+        """Request a keepalive and retry.
+
+        If the session has expired, the keepalive detects it and stops this stream.
         """
         self._check_session()
         return True
@@ -494,8 +496,9 @@ class Hold:
         return True
 
     def forget(self) -> None:
-        """Schedule the release of a grant that the application never claimed. Lock-free, for use in
-        finalizers.
+        """Schedule the release of a grant that the application never claimed.
+
+        Lock-free, for use in finalizers.
         """
         self._loans.core.alarms.soon(lambda: self._loans.drop(self))
 

@@ -125,8 +125,9 @@ class ReplicatedDict(MutableMapping[str, Any]):
             self._copy.put(puts, self._client.write(puts).result())
 
     def setdefault(self, key: str, default: Any = None) -> Any:
-        """Return the value of ``key``, setting it to ``default`` if it is missing. Only one client's default
-        is stored.
+        """Return the value of ``key``, setting it to ``default`` if it is missing.
+
+        Only one client's default is stored.
         """
         self._check_wait()
         value = self._codec.encode(default)
@@ -142,8 +143,9 @@ class ReplicatedDict(MutableMapping[str, Any]):
                     return self._codec.decode(entry.value)
 
     def pop(self, key: str, default: Any = _NOTHING) -> Any:
-        """Remove ``key`` and return its value, or ``default`` if it is missing. Only one client receives the
-        value.
+        """Remove ``key`` and return its value, or ``default`` if it is missing.
+
+        Only one client receives the value.
 
         Raises:
             KeyError: The key is missing and no default was given.
@@ -189,8 +191,9 @@ class ReplicatedDict(MutableMapping[str, Any]):
             self._copy.stop()
 
     def _at_one_moment(self) -> list[tuple[str, Any]]:
-        """Return a consistent, sorted list of the items. Reading key by key could miss a key or see half of a
-        write.
+        """Return a consistent, sorted list of the items.
+
+        Reading key by key could miss a key or see half of a write.
         """
         self._entries()
         first = len(self._prefix)

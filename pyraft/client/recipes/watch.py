@@ -34,8 +34,9 @@ class Watch:
 
     @property
     def cursor(self) -> str | None:
-        """The position after the last delivered batch. Pass it to ``Client.watch`` as ``after`` to resume,
-        even in another process.
+        """The position after the last delivered batch.
+
+        Pass it to ``Client.watch`` as ``after`` to resume, even in another process.
         """
         return self._feed.cursor
 
