@@ -258,7 +258,7 @@ def _sessions(fsm: Sessions, store: Store | None) -> dict[str, Any]:
     everybody = fsm.open
     some = []
     for id, ttl in islice(everybody.items(), _MOST_SHOWN):
-        has = [] if store is None else [shown_text(loan.shelf) for loan in store.loans(id)[:_MOST_PEOPLE]]
+        has = [] if store is None else [shown_text(loan.shelf) for loan in store.grants(id)[:_MOST_PEOPLE]]
         some.append({"id": id, "ttl": round(ttl, 3), "has": has})
     return {"count": len(everybody), "some": some}
 

@@ -303,7 +303,7 @@ def test_a_store_of_the_users_own_that_raises_anything_stops_the_server_as_a_sto
         assert leader.raft.wait_stopped(timeout=PATIENCE)
         assert type(leader.raft.failure) is StorageError
         assert error.__cause__ is leader.raft.failure
-        assert "could not append entries" in str(leader.raft.failure)
+        assert "the log store failed to append entries" in str(leader.raft.failure)
         assert "my driver's own error" in str(leader.raft.failure)
         leader.raft.shutdown().result(timeout=PATIENCE)
 
