@@ -1,4 +1,4 @@
-"""What the parts of one server share."""
+"""Tests for NodeContext, the state shared by the components of a server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.nodes import server
 
 
 @pytest.mark.parametrize("id", ["s1", "fe80::1%eth0"])
-def test_every_line_of_the_log_says_who_wrote_it(caplog, id):
+def test_every_log_line_includes_id_term_and_role(caplog, id):
     node = server("1", term=3, id=id)
 
     node.log.warning("with an argument=%d", 7)
@@ -26,13 +26,13 @@ def test_every_line_of_the_log_says_who_wrote_it(caplog, id):
     assert {record.filename for record in caplog.records} == {"test_context.py"}
 
 
-def test_who_hands_over_hears_in_time_that_nobody_took_it():
+def test_transfer_times_out_when_target_does_not_become_leader():
     node, looked = server("1", term=3), []
-    node.inbox = SimpleNamespace(take=looked.append)  # nothing comes
+    node.inbox = SimpleNamespace(take=looked.append)  # no events arrive
     handed_over = RaftFuture(node.runtime)
     node.watch_transfer(handed_over, "s2", 3, deadline=1010.0)
 
-    assert node.take(1020.0) is None  # whatever a role itself waits for
+    assert node.take(1020.0) is None  # the role's own deadline is later
 
     node.notifier.stop()
     node.notifier.run()
@@ -41,7 +41,7 @@ def test_who_hands_over_hears_in_time_that_nobody_took_it():
         handed_over.result(0)
 
 
-def test_entries_that_new_settings_do_not_keep_go_without_another_snapshot():
+def test_lowering_trailing_logs_compacts_without_new_snapshot():
     node = server("1111111111", term=1, trailing_logs=100)
     node.snapshots = SimpleNamespace(reconfigured=lambda: None)
     node.state.log.snapshot = LogPosition(1, 8)

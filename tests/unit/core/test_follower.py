@@ -1,4 +1,4 @@
-"""What a follower does besides answering: growing up, catching up, standing back."""
+"""Tests for the follower: catch-up, TimeoutNow, configurations, snapshots and bootstrap."""
 
 from types import SimpleNamespace
 
@@ -49,7 +49,7 @@ def newborn(target, term=3):
     return node
 
 
-def test_a_newborn_votes_again_once_it_holds_what_it_may_have_held_before():
+def test_wiped_server_may_vote_after_committing_catch_up_target():
     node = newborn(target=3)
 
     on_append_entries(node, append_request(3, logs=entries("113"), commit=2))
@@ -60,7 +60,7 @@ def test_a_newborn_votes_again_once_it_holds_what_it_may_have_held_before():
     assert load_ballot(node.state._stable).newborn is None
 
 
-def test_a_newborn_has_grown_up_when_an_entry_of_a_later_term_is_committed():
+def test_wiped_server_is_caught_up_after_commit_in_later_term():
     node = newborn(target=1000)
 
     on_append_entries(node, append_request(4, logs=entries("14"), commit=2))
@@ -77,7 +77,7 @@ def timeout_now(node, leader="s2"):
     return stands
 
 
-def test_who_gives_its_vote_waits_for_as_long_as_it_draws_then():
+def test_granting_vote_resets_election_timer_with_new_random_timeout():
     node, waits = server("1", term=1, pre_vote=False), []
     drawn = [0.75, 0.25]
     node.rng = SimpleNamespace(random=lambda: drawn.pop(0))
@@ -93,21 +93,21 @@ def test_who_gives_its_vote_waits_for_as_long_as_it_draws_then():
     assert waits == pytest.approx([1.75, 1.25])
 
 
-def test_a_follower_stands_when_its_leader_says_so():
+def test_follower_campaigns_on_timeout_now():
     node = server("1", term=1)
     on_append_entries(node, append_request(1))
 
     assert timeout_now(node) is not None
 
 
-def test_a_newborn_does_not_stand_even_when_its_leader_says_so():
+def test_server_that_is_catching_up_ignores_timeout_now():
     node = newborn(target=1000)
     on_append_entries(node, append_request(3))
 
     assert timeout_now(node) is None
 
 
-def test_a_member_that_does_not_vote_does_not_stand_even_when_its_leader_says_so():
+def test_nonvoter_ignores_timeout_now():
     members = Configuration([Server("s1", "s1", Suffrage.NONVOTER), Server("s2", "s2")])
     node = server("1", term=1, configuration=members)
     on_append_entries(node, append_request(1))
@@ -122,7 +122,7 @@ def configuration_entry(index, term, *names):
     return Log(index, term, LogType.CONFIGURATION, encode_configuration(voters(*names)))
 
 
-def test_a_configuration_is_in_force_on_a_follower_as_soon_as_it_is_appended():
+def test_configuration_takes_effect_when_appended():
     node = server("1", term=1)
 
     on_append_entries(node, append_request(1, prev=(1, 1), logs=[configuration_entry(2, 1, "s1", "s2")]))
@@ -131,7 +131,7 @@ def test_a_configuration_is_in_force_on_a_follower_as_soon_as_it_is_appended():
     assert node.state.configurations.committed == S1_TO_S3
 
 
-def test_a_configuration_that_was_replaced_is_not_in_force_any_more():
+def test_truncated_configuration_is_rolled_back():
     node = server("1", term=1)
     on_append_entries(node, append_request(1, prev=(1, 1), logs=[configuration_entry(2, 1, "s1", "s2")]))
 
@@ -140,7 +140,7 @@ def test_a_configuration_that_was_replaced_is_not_in_force_any_more():
     assert node.state.configuration == S1_TO_S3
 
 
-def test_a_configuration_that_replaces_another_is_the_one_in_force():
+def test_replacement_configuration_takes_effect():
     node = server("1", term=1)
     on_append_entries(node, append_request(1, prev=(1, 1), logs=[configuration_entry(2, 1, "s1", "s2")]))
 
@@ -150,10 +150,10 @@ def test_a_configuration_that_replaces_another_is_the_one_in_force():
     assert node.state.configurations.committed == S1_TO_S3
 
 
-# -- snapshots of a leader --
+# -- installing snapshots --
 
 
-def test_who_waits_for_a_snapshot_to_be_installed_is_answered_even_if_the_disk_fails():
+def test_snapshot_install_waiter_is_released_when_disk_fails():
     node = server("11", term=2)
     request = InstallSnapshotRequest(RpcHeader("s2", "s2"), 2, 10, 2, S1_TO_S3, 1, 5)
     step = SnapshotStep(node, request, SnapshotMeta("s", 10, 2, S1_TO_S3, 1, 5))
@@ -173,7 +173,7 @@ def test_who_waits_for_a_snapshot_to_be_installed_is_answered_even_if_the_disk_f
 # -- on a running server --
 
 
-def test_what_a_leader_says_is_committed_reaches_the_fsm_in_order():
+def test_committed_entries_reach_fsm_in_order():
     with stage() as s:
         s.s2.sends(append_request(2, prev=(1, 1), logs=entries("222", first=2), commit=3))
         eventually(lambda: s.raft.applied_index == 3)
@@ -183,7 +183,7 @@ def test_what_a_leader_says_is_committed_reaches_the_fsm_in_order():
         eventually(lambda: indexes(s.fsm.applied) == [2, 3, 4])
 
 
-def test_entries_that_are_not_in_memory_any_more_reach_the_fsm_too(monkeypatch):
+def test_evicted_entries_reach_fsm(monkeypatch):
     monkeypatch.setattr(Runtime, "limits", Limits(recent_entries=1))
     with stage() as s:
         for index in range(2, 8):
@@ -205,13 +205,13 @@ def test_entries_that_are_not_in_memory_any_more_reach_the_fsm_too(monkeypatch):
     ],
     ids=["it has state already", "it would not vote", "nobody would"],
 )
-def test_a_live_bootstrap_is_refused(configuration, error):
+def test_invalid_live_bootstrap_is_rejected(configuration, error):
     with stage() as s:
         assert isinstance(s.raft.bootstrap_cluster(configuration).exception(PATIENCE), error)
 
 
 class DyingStore(FailingStore):
-    """The server dies as soon as one write is durable."""
+    """A store that fails permanently after its first durable write."""
 
     def _note(self, what):
         super()._note(what)
@@ -219,7 +219,7 @@ class DyingStore(FailingStore):
 
 
 @pytest.mark.parametrize("is_live", [True, False], ids=["on a running server", "on its stores"])
-def test_a_crash_in_the_middle_of_a_bootstrap_leaves_a_server_that_starts_and_can_be_bootstrapped(is_live):
+def test_server_can_start_and_bootstrap_after_crash_during_bootstrap(is_live):
     store = DyingStore()
     node = server(store=store, configuration=Configuration())
 
@@ -234,7 +234,7 @@ def test_a_crash_in_the_middle_of_a_bootstrap_leaves_a_server_that_starts_and_ca
 
 
 @replaces_a_part
-def test_the_leader_has_its_answer_before_the_state_machine_is_given_anything_to_do():
+def test_follower_responds_before_passing_entries_to_fsm():
     node, steps = server(term=1), []
     committed = node.fsm.committed
 

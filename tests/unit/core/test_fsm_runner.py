@@ -1,4 +1,4 @@
-"""The FSM thread: log order, never a gap, every future told, and what stops the server."""
+"""Tests for the FSM thread: ordering, completion of futures, and errors that stop the server."""
 
 import errno
 import gc
@@ -36,7 +36,7 @@ RUNTIME = ThreadRuntime()
 
 
 class Raising(RecordingFSM):
-    """Raises ``error`` at the command ``b"bad"``."""
+    """An FSM that raises ``error`` for the command ``b"bad"``."""
 
     def __init__(self, error):
         super().__init__()
@@ -49,7 +49,7 @@ class Raising(RecordingFSM):
 
 
 class Batching(BatchingFSM):
-    """Gives the results that ``results`` makes of a batch."""
+    """A batching FSM that returns ``results(logs)`` for each batch."""
 
     def __init__(self, results=None):
         self.batches = []
@@ -67,7 +67,7 @@ class Batching(BatchingFSM):
 
 
 class Stuck(RecordingFSM):
-    """Its first apply() returns when ``leave`` is set."""
+    """An FSM whose apply() blocks until ``leave`` is set."""
 
     def __init__(self):
         super().__init__()
@@ -88,7 +88,7 @@ def futures(count):
 
 
 class Running:
-    """A runner on a thread; ``end()`` gives what its run() raised, or None."""
+    """A runner on its own thread. ``end()`` returns the exception raised by run(), or None."""
 
     def __init__(self, fsm, log=None):
         self.fsm = fsm
@@ -112,7 +112,7 @@ class Running:
 # -- order --
 
 
-def test_commands_are_applied_in_log_order_and_each_future_has_its_own_result():
+def test_commands_are_applied_in_log_order_with_their_own_results():
     running = Running(RecordingFSM())
 
     given = running.apply(b"a", b"b") + running.apply(b"c", first=3)
@@ -122,7 +122,7 @@ def test_commands_are_applied_in_log_order_and_each_future_has_its_own_result():
     assert running.end() is None
 
 
-def test_applied_index_counts_only_what_is_really_applied():
+def test_applied_index_advances_only_after_apply_returns():
     running = Running(Stuck())
     running.apply(b"a", b"b")
     assert running.fsm.entered.wait(PATIENCE)
@@ -134,7 +134,7 @@ def test_applied_index_counts_only_what_is_really_applied():
     running.end()
 
 
-def test_what_is_no_command_is_not_shown_to_the_fsm_but_counts_as_applied():
+def test_non_command_entries_skip_fsm_but_count_as_applied():
     running = Running(RecordingFSM())
     logs = [Log(1, 1, LogType.NOOP), Log(2, 1, LogType.BARRIER), *commands(b"a", first=3)]
     given = futures(3)
@@ -146,7 +146,7 @@ def test_what_is_no_command_is_not_shown_to_the_fsm_but_counts_as_applied():
     running.end()
 
 
-def test_what_was_committed_without_being_handed_over_is_read_from_the_log():
+def test_committed_entries_not_passed_in_are_read_from_log():
     running = Running(RecordingFSM(), node_log("11122"))
 
     running.runner.committed_up_to(5)
@@ -156,7 +156,7 @@ def test_what_was_committed_without_being_handed_over_is_read_from_the_log():
     running.end()
 
 
-def test_entries_before_a_batch_are_caught_up_with_first():
+def test_earlier_entries_are_applied_before_a_batch():
     running = Running(RecordingFSM(), node_log("111"))
 
     given = running.apply(b"d", first=4)
@@ -166,7 +166,7 @@ def test_entries_before_a_batch_are_caught_up_with_first():
     running.end()
 
 
-def test_what_is_applied_already_is_not_applied_again():
+def test_entries_are_not_applied_twice():
     running = Running(RecordingFSM(), node_log("111"))
     running.runner.committed_up_to(2)
 
@@ -179,7 +179,7 @@ def test_what_is_applied_already_is_not_applied_again():
 
 
 @replaces_a_part
-def test_a_gap_stops_the_server_and_nothing_behind_it_is_applied():
+def test_gap_in_log_stops_server_before_later_entries_are_applied():
     log = node_log("1111")
     log.read = lambda first, last, max_bytes: entries("11", first=first + 1)
     running = Running(RecordingFSM(), log)
@@ -201,8 +201,8 @@ def test_progress_is_reported_and_waiters_are_woken():
     assert running.progress >= 1
 
 
-def test_who_waits_for_an_entry_is_woken_once_it_is_applied_and_not_by_each_before(monkeypatch):
-    """Many that wait would keep the FSM thread from the interpreter."""
+def test_waiter_is_woken_only_when_its_index_is_applied(monkeypatch):
+    """Waking many waiters for every entry would starve the FSM thread of the GIL."""
     running, woken_after = Running(RecordingFSM()), []
     notify = Waiters.notify
 
@@ -224,7 +224,7 @@ def test_who_waits_for_an_entry_is_woken_once_it_is_applied_and_not_by_each_befo
     assert waiting[2]() is True
 
 
-def test_a_wait_that_was_given_up_leaves_nothing_behind():
+def test_timed_out_waiter_is_removed():
     running = Running(RecordingFSM())
 
     assert not running.runner.wait_applied(99, 0.001)
@@ -239,7 +239,7 @@ def test_a_wait_that_was_given_up_leaves_nothing_behind():
 @pytest.mark.parametrize(
     "error", [ValueError("no money"), KeyError("x"), OSError(errno.EPERM, "no")], ids=repr
 )
-def test_what_the_fsm_raises_is_the_result_of_that_command_and_the_log_goes_on(error):
+def test_fsm_exception_fails_only_its_own_command(error):
     running = Running(Raising(error))
 
     given = running.apply(b"a", b"bad", b"c")
@@ -263,7 +263,7 @@ def test_what_the_fsm_raises_is_the_result_of_that_command_and_the_log_goes_on(e
     ],
     ids=repr,
 )
-def test_what_depends_on_this_server_stops_it_and_tells_the_rest_that_their_outcome_is_unknown(error):
+def test_local_failure_stops_server_and_later_commands_have_unknown_outcome(error):
     running = Running(Raising(error))
 
     given = running.apply(b"a", b"bad", b"c")
@@ -281,7 +281,7 @@ def test_what_depends_on_this_server_stops_it_and_tells_the_rest_that_their_outc
     assert running.runner.applied_index == 1
 
 
-def test_is_fatal_can_make_an_error_of_ones_own_stop_the_server():
+def test_is_fatal_can_make_application_error_stop_server():
     class Strict(Raising):
         def is_fatal(self, error):
             return True
@@ -318,7 +318,7 @@ def test_an_is_fatal_that_raises_stops_the_server():
 # -- batching --
 
 
-def test_a_batching_fsm_gets_neighbouring_commands_together():
+def test_batching_fsm_receives_adjacent_commands_together():
     running = Running(Batching())
     logs = [*commands(b"a", b"b"), Log(3, 1, LogType.BARRIER), *commands(b"c", first=4)]
     given = futures(4)
@@ -330,7 +330,7 @@ def test_a_batching_fsm_gets_neighbouring_commands_together():
     running.end()
 
 
-def test_a_batching_fsm_without_commands_gets_no_empty_batch():
+def test_batching_fsm_never_receives_empty_batch():
     running = Running(Batching())
     given = futures(1)
 
@@ -341,7 +341,7 @@ def test_a_batching_fsm_without_commands_gets_no_empty_batch():
     running.end()
 
 
-def test_an_exception_in_the_results_of_a_batch_is_that_commands_error():
+def test_exception_in_batch_results_fails_its_command():
     error = ValueError("no money")
     running = Running(Batching(lambda logs: [1, error, 3]))
 
@@ -366,7 +366,7 @@ def test_an_exception_in_the_results_of_a_batch_is_that_commands_error():
     ],
     ids=["too few", "too many", "none", "a generator", "raising", "memory error", "system exit"],
 )
-def test_a_batch_that_went_wrong_stops_the_server_and_leaves_no_future_open(results):
+def test_invalid_batch_result_stops_server_and_completes_all_futures(results):
     running = Running(Batching(results))
 
     given = running.apply(b"a", b"b")
@@ -403,7 +403,7 @@ def configuration_entry(index):
     return Log(index, 1, LogType.CONFIGURATION, encode_configuration(voters("n1")))
 
 
-def test_an_fsm_that_wants_to_know_configurations_gets_them_in_log_order():
+def test_configuration_store_receives_configurations_in_log_order():
     running = Running(Configured())
     given = futures(3)
 
@@ -414,7 +414,7 @@ def test_an_fsm_that_wants_to_know_configurations_gets_them_in_log_order():
     running.end()
 
 
-def test_an_fsm_that_does_not_want_to_know_is_not_asked():
+def test_plain_fsm_does_not_receive_configurations():
     running = Running(RecordingFSM())
     given = futures(1)
 
@@ -448,7 +448,7 @@ def pruned():
     raise CorruptStoreError("no such snapshot")
 
 
-def test_a_command_whose_effect_came_with_a_snapshot_says_that_its_outcome_is_unknown():
+def test_command_superseded_by_snapshot_has_unknown_outcome():
     log = node_log("11111")
     running = Running(Stuck(), log)
     running.apply(b"busy")
@@ -465,8 +465,8 @@ def test_a_command_whose_effect_came_with_a_snapshot_says_that_its_outcome_is_un
     assert running.end() is None
 
 
-def test_a_change_of_the_members_that_a_snapshot_overtakes_is_done_all_the_same():
-    """It is committed, and more nobody asked for."""
+def test_membership_change_superseded_by_snapshot_succeeds():
+    """The change is committed, which is all that its caller waits for."""
     log = node_log("11111")
     running = Running(Stuck(), log)
     running.apply(b"busy")
@@ -483,8 +483,8 @@ def test_a_change_of_the_members_that_a_snapshot_overtakes_is_done_all_the_same(
 
 
 @pytest.mark.parametrize("asked_first", [True, False])
-def test_a_read_that_a_restore_overtakes_asks_for_another_index(asked_first):
-    """The snapshot may be from outside, and not committed: only the leader can tell when it is."""
+def test_read_superseded_by_restore_requests_new_read_index(asked_first):
+    """The snapshot may come from an uncommitted user restore. Only the leader knows when it commits."""
     log, again = node_log("1"), []
     running = Running(RecordingFSM(), log)
     running.runner.ask_again = again.extend
@@ -502,7 +502,7 @@ def test_a_read_that_a_restore_overtakes_asks_for_another_index(asked_first):
     assert running.end() is None
 
 
-def test_of_two_snapshots_that_came_while_the_fsm_was_busy_only_the_newer_one_is_opened():
+def test_only_newer_of_two_pending_snapshots_is_opened():
     log = node_log("1")
     running = Running(Stuck(), log)
     running.apply(b"busy")
@@ -517,7 +517,7 @@ def test_of_two_snapshots_that_came_while_the_fsm_was_busy_only_the_newer_one_is
     assert running.end() is None
 
 
-def test_a_snapshot_that_is_gone_before_the_fsm_reads_it_is_not_the_fsms_fault():
+def test_missing_snapshot_raises_storage_error_not_fsm_error():
     def gone():
         raise RaftError("there is no such snapshot, or no longer")
 
@@ -534,7 +534,7 @@ def test_a_snapshot_that_is_gone_before_the_fsm_reads_it_is_not_the_fsms_fault()
 # -- stopping --
 
 
-def test_stopping_in_the_middle_of_a_batch_ends_after_the_entry_and_tells_the_rest():
+def test_stop_during_batch_finishes_current_entry_and_fails_the_rest():
     running = Running(Stuck())
     given = running.apply(b"a", b"b", b"c")
     behind = running.apply(b"d", first=4)
@@ -552,7 +552,7 @@ def test_stopping_in_the_middle_of_a_batch_ends_after_the_entry_and_tells_the_re
     assert indexes(running.fsm.applied) == [1]
 
 
-def test_what_is_committed_after_the_end_is_failed_at_once():
+def test_entries_committed_after_stop_fail_immediately():
     running = Running(RecordingFSM())
     running.end()
 
@@ -562,7 +562,7 @@ def test_what_is_committed_after_the_end_is_failed_at_once():
 
 
 @pytest.mark.parametrize("drain", [False, True])
-def test_abandoning_a_stuck_thread_fails_all_it_still_has_and_its_late_result_changes_nothing(drain):
+def test_abandoning_stuck_thread_fails_pending_futures_and_ignores_late_result(drain):
     running = Running(Stuck())
     given = running.apply(b"a", b"b")
     behind = running.apply(b"c", first=3)
@@ -579,7 +579,7 @@ def test_abandoning_a_stuck_thread_fails_all_it_still_has_and_its_late_result_ch
     assert given[0].exception(0) is errors[0]
 
 
-def test_abandoning_a_thread_that_is_stuck_in_a_callback_of_a_read_fails_the_others():
+def test_abandoning_thread_stuck_in_read_callback_fails_other_reads():
     reads = [IndexFuture(RUNTIME) for _ in range(3)]
     entered, leave = threading.Event(), threading.Event()
     reads[0].add_done_callback(lambda _: (entered.set(), leave.wait(PATIENCE)))
@@ -606,8 +606,8 @@ def failing(logs):
 @pytest.mark.parametrize(
     "fsm", [Raising(ValueError("no")), Batching(failing)], ids=["one by one", "in batches"]
 )
-def test_an_error_that_somebody_keeps_does_not_keep_the_other_commands(fsm):
-    """A queue of failed jobs would hold the whole batch of each."""
+def test_retained_error_does_not_keep_other_futures_alive(fsm):
+    """Otherwise a list of failed jobs would retain the entire batch of each job."""
     running = Running(fsm)
     bad, other, last = running.apply(b"bad", b"x", b"y")
     error = bad.exception(PATIENCE)
@@ -621,7 +621,7 @@ def test_an_error_that_somebody_keeps_does_not_keep_the_other_commands(fsm):
     assert error.__traceback__ is not None
 
 
-def test_a_log_that_cannot_be_read_stops_the_server():
+def test_unreadable_log_stops_server():
     log = node_log("111")
     log._store.get_logs = lambda *a: 1 / 0
     running = Running(RecordingFSM(), log)

@@ -1,4 +1,4 @@
-"""What a voter promises its leader: to elect nobody else for a while, whoever asks and whatever happens to it."""
+"""Tests for lease grants: a voter votes for no other candidate until its grant expires, even after a restart."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from pyraft.transport.base import IncomingRpc
 from tests.support.nodes import FailingStore, append_request, pre_vote_request, server, vote_request, voters
 
 ALONE = voters("s1")
-LAST = (9, 9)  # of a candidate that lacks nothing
+LAST = (9, 9)  # the last entry of an up-to-date candidate
 
 
 def asked(node: NodeContext, term: int = 2, leader: str = "s3", lease: int = ASKS_FOR_LEASE) -> float:
-    """The seconds that a heartbeat's answer promises."""
+    """Send a heartbeat and return the lease duration that the response grants, in seconds."""
     request = replace(append_request(term, leader=leader), lease=lease)
     answer = answer_heartbeat(node, request) or on_append_entries(node, request)
     return answer.promised_ms / 1000
@@ -40,24 +40,24 @@ def votes(node: NodeContext, candidate: str = "s2", transfer: bool = False, term
 
 @pytest.fixture
 def node() -> NodeContext:
-    """A follower of s3, asked for a promise a moment ago."""
+    """Return a follower that has just granted a lease to s3."""
     node = server("1", term=2, lease_reads=True)
     assert asked(node) == 1.0
     return node
 
 
-def test_it_promises_as_long_as_it_waits_itself_for_a_leader():
+def test_grant_lasts_one_heartbeat_timeout():
     assert (
         asked(server("1", term=2, lease_reads=True, heartbeat_timeout=0.7, leader_lease_timeout=0.1)) == 0.7
     )
 
 
-def test_it_promises_nothing_that_nobody_asked_for_or_where_the_setting_is_off():
+def test_no_grant_when_not_requested_or_lease_reads_are_disabled():
     assert asked(server("1", term=2, lease_reads=True), lease=0) == 0
     assert asked(server("1", term=2)) == 0
 
 
-def test_it_elects_nobody_else_until_the_promise_is_over_not_even_whom_somebody_told_to_stand(node):
+def test_grant_blocks_votes_until_expiry_even_for_transfer_candidate(node):
     node.runtime.at += 0.99
     assert not votes(node)
     assert not votes(node, transfer=True)
@@ -67,11 +67,11 @@ def test_it_elects_nobody_else_until_the_promise_is_over_not_even_whom_somebody_
     assert votes(node, transfer=True)
 
 
-def test_the_leader_itself_may_be_elected_again_for_it_leads_no_more_when_it_stands(node):
+def test_grant_allows_voting_for_the_lease_holder(node):
     assert votes(node, candidate="s3")
 
 
-def test_more_entries_do_not_end_a_promise_and_a_shorter_timeout_does_not_either(node):
+def test_appends_and_shorter_timeout_do_not_shorten_grant(node):
     on_append_entries(node, append_request(2, leader="s3"))
     node.config = Config(
         local_id="s1", lease_reads=True, heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.1
@@ -82,14 +82,14 @@ def test_more_entries_do_not_end_a_promise_and_a_shorter_timeout_does_not_either
     assert not votes(node)
 
 
-def test_a_leader_gives_a_promise_back(node):
+def test_leader_can_release_grant(node):
     assert asked(node, lease=GIVES_LEASE_BACK) == 0
 
-    assert not votes(node)  # it has heard its leader just now
+    assert not votes(node)  # the leader was in contact just now
     assert votes(node, transfer=True)
 
 
-def test_whom_its_leader_tells_to_stand_is_free(node):
+def test_timeout_now_from_leader_releases_grant(node):
     told = IncomingRpc(TimeoutNowRequest(RpcHeader("s3", "s3"), 2), lambda answer: None)
     assert accept_timeout_now(node, told) is not None
 
@@ -104,7 +104,7 @@ def restarted(node: NodeContext, **settings: object) -> NodeContext:
 
 
 @pytest.mark.parametrize("setting", [True, False], ids=["as before", "with the setting off"])
-def test_after_a_restart_it_keeps_what_it_may_have_promised_to_whomever(node, setting):
+def test_restarted_server_rejects_all_candidates_until_grant_expires(node, setting):
     again = restarted(node, lease_reads=setting)
 
     assert not votes(again)
@@ -114,8 +114,8 @@ def test_after_a_restart_it_keeps_what_it_may_have_promised_to_whomever(node, se
     assert votes(again)
 
 
-def test_once_it_was_free_only_later_promises_count():
-    """Or a server that once had a long timeout would be slow to vote after every start."""
+def test_expired_grant_duration_is_cleared_from_disk():
+    """Otherwise a server that once had a long timeout would be slow to vote after every restart."""
     node = server("1", term=2, lease_reads=True, heartbeat_timeout=30.0, election_timeout=30.0)
     asked(node)
     off = restarted(node)
@@ -128,7 +128,7 @@ def test_once_it_was_free_only_later_promises_count():
     assert votes(restarted(off), candidate="s3", term=4)
 
 
-def test_with_the_setting_off_the_disk_forgets_it_and_older_versions_can_read_that_again(node):
+def test_disabling_lease_reads_restores_old_hard_state_format(node):
     off = restarted(node)
     on_append_entries(off, append_request(2, leader="s3"))
     assert load_ballot(off.state._stable).bound_for == 1.0
@@ -138,14 +138,14 @@ def test_with_the_setting_off_the_disk_forgets_it_and_older_versions_can_read_th
     assert encode_ballot(load_ballot(off.state._stable))[0] == 1
 
 
-def test_a_server_that_never_promised_votes_at_once_after_a_restart():
+def test_server_without_grants_votes_immediately_after_restart():
     node = server("1", term=2)
     on_append_entries(node, append_request(2, leader="s3"))
 
     assert votes(restarted(node))
 
 
-def test_it_promises_nothing_that_its_disk_does_not_know_of():
+def test_no_grant_is_made_unless_its_duration_is_persisted():
     store = FailingStore()
     node = server("", store=store, lease_reads=True)
     store.error = OSError("gone")
@@ -156,7 +156,7 @@ def test_it_promises_nothing_that_its_disk_does_not_know_of():
     assert node.promise is not None and not node.promise.binds("s2")
 
 
-def test_a_ballot_keeps_a_promise_through_later_terms(node):
+def test_hard_state_keeps_grant_duration_across_terms(node):
     later = node.state.ballot.at_term(5).voting_for("s2")
 
     assert later.bound_for == 1.0
@@ -164,11 +164,11 @@ def test_a_ballot_keeps_a_promise_through_later_terms(node):
     assert load_ballot(node.state._stable) == later
 
 
-# -- its own candidacy -----------------------------------------------------------------------------------------
+# -- campaigning --
 
 
-def test_a_candidate_does_not_vote_for_itself_against_its_promise(node):
-    """campaign() makes a server stand that has just heard its leader; the others may not hear it any more."""
+def test_candidate_does_not_vote_for_itself_during_grant(node):
+    """campaign() can start an election just after a heartbeat, while the other voters have lost the leader."""
     candidate = Candidate(node)
     candidate._ask()
     election = candidate._election
@@ -178,13 +178,13 @@ def test_a_candidate_does_not_vote_for_itself_against_its_promise(node):
 
     assert node.state.ballot.term == 2
     assert candidate._deadline == node.runtime.now() + 1.0
-    assert candidate._election is not election  # else more answers to the pre-vote would make it leader
+    assert candidate._election is not election  # otherwise more pre-vote responses would elect it
     node.runtime.at += 1.01
     candidate._ask()
     assert node.state.ballot.voted_for == "s1"
 
 
-def test_a_server_alone_has_nobody_to_keep_a_promise_to(node):
+def test_single_voter_ignores_grant_after_restart(node):
     again = server(id="s1", store=node.state._stable, configuration=ALONE)
 
     candidate = Candidate(again)
@@ -192,10 +192,10 @@ def test_a_server_alone_has_nobody_to_keep_a_promise_to(node):
     assert candidate._ask() is not None
 
 
-# -- heartbeats are answered on threads of the transport --------------------------------------------------------
+# -- heartbeats handled on transport threads --
 
 
-def test_no_promise_is_given_while_a_vote_is_on_its_way_to_the_disk(node):
+def test_no_grant_is_made_while_vote_is_being_persisted(node):
     node.runtime.at += 1.01
     answers = []
     save = node.state.save_ballot
@@ -212,7 +212,7 @@ def test_no_promise_is_given_while_a_vote_is_on_its_way_to_the_disk(node):
     assert answers == [0]
 
 
-def test_a_heartbeat_that_was_looked_at_before_a_vote_gets_no_promise_after_it(node):
+def test_heartbeat_checked_before_vote_gets_no_grant_afterward(node):
     node.runtime.at += 1.01
     heard_at = node.runtime.now()
     assert votes(node)
@@ -220,26 +220,26 @@ def test_a_heartbeat_that_was_looked_at_before_a_vote_gets_no_promise_after_it(n
     assert node.promise.give("s3", 2, heard_at, 1.0) == 0
 
 
-def test_a_former_leader_whose_heartbeat_is_late_gives_nothing_back_that_the_next_one_has(node):
+def test_late_release_from_former_leader_does_not_cancel_new_grant(node):
     late = replace(append_request(2, leader="s3"), lease=GIVES_LEASE_BACK)
     assert asked(node, term=3, leader="s2") == 1.0
 
-    promise_for(node, late)  # its thread had seen that s3 leads, and was held
+    promise_for(node, late)  # this thread saw s3 as leader and was then paused
 
     assert not votes(node, candidate="s3", transfer=True, term=4)
 
 
-def test_a_promise_lasts_as_long_as_was_said_whoever_notes_an_earlier_contact(node):
+def test_stale_last_contact_update_does_not_shorten_grant(node):
     read_by_main = node.runtime.now()
     node.runtime.at += 0.8
-    node.state.last_contact = read_by_main  # that thread was held between its clock and this
+    node.state.last_contact = read_by_main  # the main thread was paused after reading the clock
 
     assert promise_for(node, replace(append_request(2, leader="s3"), lease=ASKS_FOR_LEASE)) == 1000
     node.runtime.at += 0.99
     assert not votes(node, transfer=True)
 
 
-def test_no_promise_is_longer_than_the_disk_knows_of_when_it_is_given(node):
+def test_grant_never_exceeds_currently_persisted_duration(node):
     class Contended:
         def __enter__(self):
             node.state.save_ballot(replace(node.state.ballot, bound_for=0.25))
@@ -252,7 +252,7 @@ def test_no_promise_is_longer_than_the_disk_knows_of_when_it_is_given(node):
     assert asked(node) == 0.25
 
 
-def test_after_a_refusal_promises_are_given_again(node):
+def test_grants_resume_after_vote_is_denied(node):
     node.runtime.at += 1.01
     assert begin_electing(node, "s2")
     assert asked(node) == 0

@@ -1,4 +1,4 @@
-"""The notify thread: finishes futures for the main thread, in order, each with an error of its own."""
+"""Tests for the notify thread, which completes futures in order on behalf of the main thread."""
 
 import threading
 
@@ -16,7 +16,7 @@ def started():
     return notifier, RUNTIME.spawn("pyraft-n1-notify", notifier.run)
 
 
-def test_callbacks_run_on_the_notify_thread_in_the_order_of_asking():
+def test_callbacks_run_on_notify_thread_in_submission_order():
     notifier, task = started()
     called = []
     for number in range(3):
@@ -32,7 +32,7 @@ def test_callbacks_run_on_the_notify_thread_in_the_order_of_asking():
     assert called == [(n, n * 10, "pyraft-n1-notify") for n in range(3)]
 
 
-def test_each_failed_future_gets_an_error_of_its_own():
+def test_each_failed_future_gets_its_own_error():
     notifier, task = started()
     futures = [RaftFuture(RUNTIME) for _ in range(3)]
 
@@ -45,7 +45,7 @@ def test_each_failed_future_gets_an_error_of_its_own():
     assert len({id(error) for error in errors}) == 3
 
 
-def test_a_future_that_somebody_else_finished_keeps_its_outcome():
+def test_completed_future_keeps_its_outcome():
     notifier, task = started()
     future = RaftFuture(RUNTIME)
     future.set_result("first")
@@ -57,7 +57,7 @@ def test_a_future_that_somebody_else_finished_keeps_its_outcome():
     assert future.result() == "first"
 
 
-def test_what_is_asked_for_after_the_end_is_done_on_the_asking_thread():
+def test_future_submitted_after_stop_completes_on_calling_thread():
     notifier, task = started()
     notifier.stop()
     assert task.join(PATIENCE)
@@ -68,7 +68,7 @@ def test_what_is_asked_for_after_the_end_is_done_on_the_asking_thread():
     assert future.result() == 1
 
 
-def test_abandoning_a_stuck_thread_finishes_what_it_still_had_and_it_ends_when_the_callback_does():
+def test_abandoning_stuck_thread_completes_pending_futures():
     notifier, task = started()
     entered, leave = threading.Event(), threading.Event()
     stuck, behind = RaftFuture(RUNTIME), RaftFuture(RUNTIME)

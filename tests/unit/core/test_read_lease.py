@@ -1,4 +1,4 @@
-"""Reads that ask nobody, and everything that ends a lease: each look of the caller's thread has a case here."""
+"""Tests for lease reads. Every check on the caller's thread, and every way to lose the lease, has a case."""
 
 from __future__ import annotations
 
@@ -50,23 +50,23 @@ def in_force(members: Configuration, index: int = 1, committed: int = 1) -> Conf
     ],
     ids=["one of two", "both", "none", "a majority of five", "too few", "alone", "it has no vote itself"],
 )
-def test_a_lease_lasts_as_long_as_the_promises_of_a_majority(members, promises, ends):
+def test_lease_lasts_as_long_as_grants_from_quorum(members, promises, ends):
     assert lease_ends(in_force(members), "s1", promises) == ends
 
 
-def test_servers_without_a_vote_promise_nothing_that_counts():
+def test_grants_from_nonvoters_do_not_count():
     nonvoters = [Server(id, id, Suffrage.NONVOTER) for id in ("s4", "s5")]
     members = Configuration((*S1_TO_S3.servers, *nonvoters))
 
     assert lease_ends(in_force(members), "s1", {"s4": 5.0, "s5": 5.0}) == -inf
 
 
-def test_while_a_change_of_members_is_not_committed_there_is_no_lease():
+def test_no_lease_during_uncommitted_membership_change():
     assert lease_ends(in_force(S1_TO_S3, index=9, committed=1), "s1", {"s2": 5.0, "s3": 5.0}) == -inf
 
 
-def test_less_counts_than_was_promised_for_clocks_differ():
-    steered = 0.9 / 1.1  # the leader's clock runs as slowly as it can, the voter's as fast
+def test_lease_is_shortened_for_clock_drift():
+    steered = 0.9 / 1.1  # slowest possible leader clock, fastest possible voter clock
     assert lease_seconds(1.0, longest=inf) <= steered
     assert lease_seconds(1.0, longest=0.5) == 0.5
 
@@ -75,7 +75,7 @@ def test_less_counts_than_was_promised_for_clocks_differ():
 
 
 class Leading(Steps):
-    """A leader that uses leases; everybody has promised it a second just now."""
+    """A leader with lease reads enabled and a fresh grant from every peer."""
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
@@ -105,7 +105,7 @@ def leading():
     return leading
 
 
-def test_the_lease_ends_with_the_promises(leading):
+def test_lease_expires_with_its_grants(leading):
     leading.node.runtime.at += 0.49
     assert leading.index is not None
     leading.node.runtime.at += 0.01
@@ -115,7 +115,7 @@ def test_the_lease_ends_with_the_promises(leading):
     assert leading.index is not None
 
 
-def test_where_the_setting_is_off_there_is_none(leading):
+def test_no_lease_when_lease_reads_are_disabled(leading):
     leading.node.config = Config(local_id="s1")
 
     assert leading.index is None and not leads_by_lease(leading.node)
@@ -132,7 +132,7 @@ def test_a_new_leader_does_not_read_before_an_entry_of_its_term_is_committed():
 
 
 class Overtaken:
-    """Stands for ``target``; before each look at it the main thread has its ``turn``."""
+    """A proxy for ``target`` that calls ``turn`` before each attribute read, simulating the main thread."""
 
     def __init__(self, target, turn):
         self.__dict__.update(_target=target, _turn=turn)
@@ -144,8 +144,8 @@ class Overtaken:
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-def test_a_first_commit_between_any_two_looks_gives_no_index_from_before_it(is_applied):
-    """The index that a new leader begins with may lack what its predecessor has acknowledged."""
+def test_first_commit_racing_with_read_never_yields_stale_index(is_applied):
+    """A new leader's initial commit index may be behind writes that its predecessor acknowledged."""
     answers = []
     for moment in range(1, 30):
         new, looks = Leading(is_new=True), itertools.count(1)
@@ -162,7 +162,7 @@ def test_a_first_commit_between_any_two_looks_gives_no_index_from_before_it(is_a
     assert set(answers) == ({None, new.last} if is_applied else {None})
 
 
-def test_a_state_machine_that_is_behind_is_waited_for(leading):
+def test_no_lease_read_while_fsm_lags_commit_index(leading):
     leading.apply(b"a")
     leading.commit()
     assert leading.index is None
@@ -184,14 +184,14 @@ def end_trial(leading, trial):
     leading.node.fsm.applied_index = leading.last
 
 
-def test_nobody_reads_what_a_restore_tries_nor_before_the_old_state_is_back(leading):
+def test_no_lease_read_during_staged_restore_or_rollback(leading):
     leading.leader._restore.ask(
         RestoreAsked(lambda answer: None, BACKUP, RaftFuture(leading.node.runtime), None)
     )
     assert leading.index is None
 
     trial = begin_trial(leading)
-    leading.leader._restore.end()  # it took too long, and the state machine still has the other state
+    leading.leader._restore.end()  # timed out, but the FSM still holds the staged state
     assert leading.index is None
     assert leads_by_lease(leading.node)
 
@@ -199,8 +199,8 @@ def test_nobody_reads_what_a_restore_tries_nor_before_the_old_state_is_back(lead
     assert leading.index is not None
 
 
-def test_the_end_of_one_trial_is_not_that_of_the_next(leading):
-    """The snap thread may hand over the next one before the state machine's thread has left the first."""
+def test_ending_one_staged_restore_does_not_end_the_next(leading):
+    """The snapshot thread may submit the next restore before the FSM thread has finished the first."""
     first, second = begin_trial(leading), begin_trial(leading)
 
     end_trial(leading, first)
@@ -210,13 +210,13 @@ def test_the_end_of_one_trial_is_not_that_of_the_next(leading):
     assert leading.index is not None
 
 
-def test_it_holds_again_once_a_change_of_members_is_committed(leading):
+def test_lease_resumes_after_membership_change_commits(leading):
     leading.change(Change.REMOVE_SERVER, "s3")
     assert leading.index is None
 
     leading.hold("s2")
     leading.node.fsm.applied_index = leading.last
-    assert leading.index == leading.last  # s2 has promised
+    assert leading.index == leading.last  # s2 has granted a lease
 
     leading.promise("s2", seconds=-1)
     leading.node.runtime.at += 0.5
@@ -224,7 +224,7 @@ def test_it_holds_again_once_a_change_of_members_is_committed(leading):
 
 
 @pytest.mark.parametrize("kind", [Change.REMOVE_SERVER, Change.DEMOTE_VOTER])
-def test_a_leader_that_gives_its_own_vote_back_has_no_lease_any_more(leading, kind):
+def test_leader_that_removes_or_demotes_itself_has_no_lease(leading, kind):
     leading.change(kind, "s1")
     assert not leads_by_lease(leading.node)
 
@@ -234,8 +234,10 @@ def test_a_leader_that_gives_its_own_vote_back_has_no_lease_any_more(leading, ki
     assert not has_lease(leading.node, leading.leader._leadership)
 
 
-def test_a_thread_that_stood_still_looks_again_at_who_votes(leading):
-    """It read the clock, and then the members changed, twice perhaps: the promises may be of too few."""
+def test_paused_reader_rechecks_configuration(leading):
+    """The membership may change, even twice, after the clock is read, so the grants may no longer be a
+    quorum.
+    """
     clock = leading.node.runtime.through_sleep
 
     def slow_clock():
@@ -259,7 +261,7 @@ def test_a_thread_that_stood_still_looks_again_at_who_votes(leading):
     assert leading.index is None
 
 
-def test_a_leader_that_was_deposed_has_none(leading):
+def test_leader_has_no_lease_after_stepping_down(leading):
     leadership = leading.leader._leadership
     leading.leader._end()
 
@@ -270,21 +272,21 @@ def test_a_leader_that_was_deposed_has_none(leading):
 # -- transfers ----------------------------------------------------------------------------------------------------
 
 
-def test_the_lease_ends_before_anybody_is_told_to_stand_and_for_good(leading):
+def test_lease_ends_permanently_before_timeout_now_is_sent(leading):
     told = []
     leading.node.spawn = lambda name, run: told.append((name, leads_by_lease(leading.node)))
 
     leading.transfer("s2")
     assert told == [("transfer-s2", False)]
 
-    leading.node.runtime.at += 3.0  # it was given up, but s2 may hear of it still
+    leading.node.runtime.at += 3.0  # the transfer timed out, but s2 may still receive TimeoutNow
     leading.leader._on_timer()
     leading.promise()
     assert not leads_by_lease(leading.node)
 
 
-def test_a_leader_keeps_the_promise_too_until_it_hands_over(leading):
-    """A server that somebody else told to stand, as Go servers believe anybody, gets no vote."""
+def test_leader_denies_transfer_vote_until_it_starts_a_transfer(leading):
+    """Go servers accept TimeoutNow from any sender, so the transfer flag alone must not win a vote."""
     request = vote_request(9, last=(99, 9), candidate="s2", transfer=True)
     assert not on_request_vote(leading.node, request).granted
     assert leading.node.state.ballot.term == 1
@@ -294,11 +296,11 @@ def test_a_leader_keeps_the_promise_too_until_it_hands_over(leading):
     assert on_request_vote(leading.node, request).granted
 
 
-# -- what heartbeats say ---------------------------------------------------------------------------------------------
+# -- heartbeats --
 
 
 class Voter:
-    """A peer at the end of a transport.  ``says``: milliseconds that it promises, or an error."""
+    """A fake transport to one peer. ``says`` is the grant in milliseconds, or an error to raise."""
 
     def __init__(self, runtime):
         self.runtime = runtime
@@ -315,7 +317,7 @@ class Voter:
 
 @pytest.fixture
 def beating(leading):
-    """(leader, voter, what sends one heartbeat)"""
+    """Return the leader, the voter and a function that sends one heartbeat."""
     leading.promise(seconds=-1)
     leading.leader._leadership.lease = (None, -inf)
     voter = Voter(leading.node.runtime)
@@ -331,7 +333,7 @@ def beating(leading):
     return leading, voter, heartbeat._beat
 
 
-def test_a_promise_counts_from_when_it_was_asked_for(beating):
+def test_grant_is_measured_from_when_request_was_sent(beating):
     leading, voter, beat = beating
     asked_at = leading.node.runtime.now()
 
@@ -341,7 +343,7 @@ def test_a_promise_counts_from_when_it_was_asked_for(beating):
     assert leading.sessions["s2"].promised_until == asked_at + CONFIG.leader_lease_timeout
 
 
-def test_a_voter_with_a_shorter_timeout_promises_less(beating):
+def test_voter_with_shorter_timeout_gives_shorter_grant(beating):
     leading, voter, beat = beating
     asked_at, voter.says = leading.node.runtime.now(), 100
 
@@ -351,7 +353,7 @@ def test_a_voter_with_a_shorter_timeout_promises_less(beating):
 
 
 @pytest.mark.parametrize("says", [0, TransportError("gone")], ids=["an older version, or Go", "unreachable"])
-def test_who_promises_nothing_does_not_count(beating, says):
+def test_peer_without_grant_does_not_count(beating, says):
     leading, voter, beat = beating
     voter.says = says
 
@@ -360,18 +362,18 @@ def test_who_promises_nothing_does_not_count(beating, says):
     assert not leads_by_lease(leading.node)
 
 
-def test_time_in_which_the_machine_slept_counts(beating):
+def test_lease_expires_while_machine_is_suspended(beating):
     leading, _, beat = beating
     beat()
     assert leads_by_lease(leading.node)
     runtime = leading.node.runtime
 
-    runtime.through_sleep = lambda: runtime.at + 10.0  # and the other clock stood still
+    runtime.through_sleep = lambda: runtime.at + 10.0  # the monotonic clock does not advance
 
     assert not leads_by_lease(leading.node)
 
 
-def test_after_a_transfer_began_promises_are_given_back(beating):
+def test_heartbeats_release_grants_after_transfer_starts(beating):
     leading, voter, beat = beating
     leading.transfer("s3")
 
@@ -381,7 +383,7 @@ def test_after_a_transfer_began_promises_are_given_back(beating):
     assert leading.sessions["s2"].is_released
 
 
-def test_of_five_a_third_one_has_to_be_free_before_the_target_is_told():
+def test_transfer_among_five_voters_waits_for_third_release():
     leading = Leading(S1_TO_S5)
     leading.transfer("s2")
     assert "transfer-s2" not in leading.spawned
@@ -392,10 +394,10 @@ def test_of_five_a_third_one_has_to_be_free_before_the_target_is_told():
     assert "transfer-s2" in leading.spawned
 
 
-# -- with everything running ------------------------------------------------------------------------------------------
+# -- on a running server --
 
 
-def test_reads_are_answered_at_once_on_the_callers_thread():
+def test_lease_reads_complete_immediately_on_callers_thread():
     with stage(lease_reads=True) as s:
         s.make_it_lead()
         for peer in s.peers.values():
@@ -408,7 +410,7 @@ def test_reads_are_answered_at_once_on_the_callers_thread():
         assert s.raft.read(lambda fsm: len(fsm.applied)).result(PATIENCE) == 1
 
 
-def test_a_peer_that_promises_nothing_is_named():
+def test_status_reports_peer_that_grants_no_lease():
     with stage(lease_reads=True, heartbeat_timeout=0.05, leader_lease_timeout=0.05) as s:
         s.make_it_lead()
 

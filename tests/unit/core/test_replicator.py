@@ -1,4 +1,4 @@
-"""When a stream of entries is given up, and when it is not; and where a peer is asked."""
+"""Tests for the replicator: pipeline failures, flow control, inline sends and probing."""
 
 import io
 import threading
@@ -47,7 +47,7 @@ class Pipeline:
 
 
 class Peer:
-    """Accepts every probe; streams are answered by the test, or refuse to carry anything."""
+    """A transport whose peer responds to every probe. The test drives its pipelines, which can reject sends."""
 
     def __init__(self, refuses=False):
         self.refuses = refuses
@@ -100,21 +100,21 @@ def start():
         thread.join(PATIENCE)
 
 
-def test_a_heartbeat_that_returns_does_not_end_a_stream_that_owes_an_answer(start):
+def test_recovered_heartbeat_does_not_close_pipeline_with_inflight_request(start):
     peer = Peer()
     replicator, facts = start(peer)
     eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are on their way")
     stream = peer.pipelines[0]
 
     replicator.peer_is_reachable()
-    stream.answer()  # stands behind it in the inbox, so both were looked at once this one was
+    stream.answer()  # Queued after the notification, so once this response is handled, both have been.
 
     eventually(lambda: not replicator._window.in_flight, "the answer was looked at")
     assert (len(peer.pipelines), stream.closed) == (1, False)
     assert facts[-1].index == 3
 
 
-def test_a_late_answer_on_a_stream_that_broke_is_none_to_what_the_next_one_carries(start):
+def test_late_response_from_broken_pipeline_is_ignored(start):
     peer = Peer()
     replicator, _ = start(peer)
     eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are on their way")
@@ -122,14 +122,14 @@ def test_a_late_answer_on_a_stream_that_broke_is_none_to_what_the_next_one_carri
     eventually(lambda: len(peer.pipelines) == 2 and peer.pipelines[1].sent, "they are on their way again")
 
     peer.pipelines[0].answer()
-    replicator.peer_is_reachable()  # ends a stream that owes no answer
+    replicator.peer_is_reachable()  # closes a pipeline that has nothing in flight
     peer.pipelines[1].answer()
 
     eventually(lambda: not replicator._window.in_flight, "the answer was looked at")
     assert (len(peer.pipelines), peer.pipelines[1].closed) == (2, False)
 
 
-def test_a_heartbeat_that_returns_makes_an_idle_stream_ask_again_what_the_peer_holds(start):
+def test_recovered_heartbeat_makes_idle_pipeline_probe_again(start):
     peer = Peer()
     replicator, _ = start(peer)
     eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are on their way")
@@ -146,7 +146,7 @@ def test_a_heartbeat_that_returns_makes_an_idle_stream_ask_again_what_the_peer_h
 STRANGER = RpcHeader("n3", "n2.test:1")
 
 
-def test_the_word_of_another_server_at_the_peers_address_does_not_count(start, caplog):
+def test_response_from_wrong_server_is_treated_as_failure(start, caplog):
     caplog.set_level("INFO", "pyraft")
 
     class Misled(Peer):
@@ -161,7 +161,7 @@ def test_the_word_of_another_server_at_the_peers_address_does_not_count(start, c
     assert "n2" in replicator._transport.forgotten, "a new connection may lead to the right one"
 
 
-def test_another_server_that_takes_over_a_stream_ends_it(start):
+def test_response_from_wrong_server_closes_pipeline(start):
     peer = Peer()
     _, facts = start(peer)
     eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are on their way")
@@ -174,7 +174,7 @@ def test_another_server_that_takes_over_a_stream_ends_it(start):
     assert facts[known:] == []
 
 
-def test_an_accepted_probe_does_not_excuse_a_batch_that_never_gets_through(start):
+def test_successful_probe_does_not_reset_backoff_for_failing_batch(start):
     peer = Peer(refuses=True)
     replicator, _ = start(peer)
 
@@ -182,7 +182,7 @@ def test_an_accepted_probe_does_not_excuse_a_batch_that_never_gets_through(start
 
 
 class SlowToRead(InmemStore):
-    """Each reading takes some seconds of the test's clock."""
+    """A log store in which each read advances the test clock by ``seconds``."""
 
     def __init__(self, runtime, seconds, entries):
         super().__init__()
@@ -195,7 +195,7 @@ class SlowToRead(InmemStore):
 
 
 def far_behind(seconds, entries):
-    """A replicator that streams to a peer without any log; the test is its thread."""
+    """Create a replicator with an open pipeline to an empty peer. The test acts as its thread."""
     runtime, peer = ClockRuntime(), Peer()
     leadership = Leadership(1, 0, Config(local_id="n1"))
     session = Session(Server("n2", "n2.test:1"), leadership, runtime.now(), 1)
@@ -212,7 +212,7 @@ def far_behind(seconds, entries):
     return runtime, replicator, peer.pipelines[0].sent
 
 
-def test_a_peer_that_is_far_behind_leaves_the_interpreter_free_between_small_requests():
+def test_catch_up_sends_small_requests_with_pauses_between_them():
     runtime, replicator, sent = far_behind(0.001, entries("1" * 2000))
 
     for count in (1, 2, 3, 4):
@@ -220,18 +220,18 @@ def test_a_peer_that_is_far_behind_leaves_the_interpreter_free_between_small_req
         assert [len(request.entries) for request in sent] == [512, 512, 512, 464][:count]
         if count < 4:
             assert wake_at == pytest.approx(runtime.at + 0.002)
-            assert replicator._send_what_is_due() == wake_at  # news in between changes nothing
+            assert replicator._send_what_is_due() == wake_at  # an early wakeup changes nothing
         runtime.at = wake_at
 
 
-def test_a_slow_disk_does_not_make_a_peer_that_is_far_behind_wait_longer_still():
+def test_slow_disk_does_not_lengthen_catch_up_pause_beyond_limit():
     runtime, replicator, sent = far_behind(3.0, entries("1" * 600))
 
     assert replicator._send_what_is_due() == pytest.approx(runtime.at + 0.02)
     assert len(sent) == 1
 
 
-def test_a_request_from_the_store_is_bounded_in_bytes():
+def test_request_read_from_store_is_limited_in_bytes():
     large = [Log(index, 1, LogType.COMMAND, bytes(100_000)) for index in range(1, 20)]
     _, replicator, sent = far_behind(0.001, large)
 
@@ -240,7 +240,7 @@ def test_a_request_from_the_store_is_bounded_in_bytes():
     assert len(sent[0].entries) in (2, 3)
 
 
-def test_beside_commands_a_peer_that_is_far_behind_gets_less_at_once_and_rarer():
+def test_catch_up_is_throttled_further_under_write_load():
     runtime, replicator, sent = far_behind(0.001, entries("1" * 2000))
     append(replicator, 10)
 
@@ -254,19 +254,19 @@ def test_beside_commands_a_peer_that_is_far_behind_gets_less_at_once_and_rarer()
     assert wake_at == pytest.approx(runtime.at + 0.002)
 
 
-def test_the_end_of_the_log_does_not_run_away_from_a_peer_that_is_far_behind():
+def test_catch_up_outpaces_log_growth():
     runtime, replicator, _sent = far_behind(0.001, entries("1" * 20_000))
     missing = [20_000]
 
     for _ in range(20):
-        append(replicator, 100)  # in the time of one piece and its rest
+        append(replicator, 100)  # during one request and the following pause
         runtime.at = replicator._send_what_is_due()
         missing.append(replicator._entries.last.index - replicator._progress.next + 1)
 
     assert missing[-1] < missing[0] - 20 * 100
 
 
-def test_nor_does_it_where_commands_are_large_and_few_of_them_fit_into_a_request():
+def test_catch_up_outpaces_log_growth_with_large_commands():
     large = [Log(index, 1, LogType.COMMAND, bytes(10_000)) for index in range(1, 601)]
     runtime, replicator, sent = far_behind(0.001, large)
     began = runtime.at
@@ -275,19 +275,19 @@ def test_nor_does_it_where_commands_are_large_and_few_of_them_fit_into_a_request
         log = replicator._entries
         log.stage([Log(log.last.index + 1 + n, 1, LogType.COMMAND, bytes(10_000)) for n in range(16)])
         log.write_staged()
-        log._recent = ()  # as they are once more have come
+        log._recent = ()  # evicted, as they would be by later entries
         runtime.at = replicator._send_what_is_due()
 
     assert {len(request.entries) for request in sent} == {26}
-    assert runtime.at - began < 8 * 0.004  # without the long rests
+    assert runtime.at - began < 8 * 0.004  # no long pauses
 
 
 class SlowLink:
-    """Between a replicator and its peer.  Heartbeats pass beside it; the test is the replicator's thread.
+    """A slow link between a replicator and its peer. Heartbeats bypass it, and the test acts as the thread.
 
     Attributes:
-        given_up: streams, and after how long.
-        loses: it swallows what is sent, until the next stream.
+        given_up: Seconds after which each abandoned pipeline was closed.
+        loses: Whether the link drops all requests until the next pipeline opens.
     """
 
     def __init__(self, logs, bytes_per_second, transport_patience=inf):
@@ -304,7 +304,7 @@ class SlowLink:
         return self.session.holds == self.replicator._entries.last.index
 
     def carry(self, seconds):
-        """Let that much time pass, or less if the peer has everything before."""
+        """Advance by ``seconds``, stopping early once the peer has caught up."""
         until = self.runtime.at + seconds
         while self.runtime.at < until and not self.is_done:
             self._step()
@@ -323,7 +323,7 @@ class SlowLink:
         breaks_at = began + self.transport_patience
         runtime.at = (
             max(runtime.at, min(wake_at, arrives_at, breaks_at)) + 1e-6
-        )  # or rounding would stop the clock
+        )  # otherwise rounding could stop the clock
         self.session.heard(runtime.at)
         if runtime.at >= arrives_at:
             last = sent.request.prev_log_entry + len(sent.request.entries)
@@ -341,7 +341,7 @@ def commands(*sizes):
     return [Log(index, 1, LogType.COMMAND, bytes(size)) for index, size in enumerate(sizes, 1)]
 
 
-def test_a_command_that_takes_longer_than_the_usual_patience_gets_through():
+def test_timeout_doubles_until_large_command_gets_through():
     link = SlowLink(commands(2_900_000, 1), bytes_per_second=300_000)
 
     link.carry(seconds=60)
@@ -350,7 +350,7 @@ def test_a_command_that_takes_longer_than_the_usual_patience_gets_through():
     assert link.given_up == pytest.approx([2, 4, 8])
 
 
-def test_a_link_that_was_slow_gets_the_same_patience_for_the_next_large_command():
+def test_slow_link_keeps_longer_timeout_for_next_large_command():
     link = SlowLink(commands(*[900_000, *[10] * 100] * 9), bytes_per_second=300_000)
 
     link.carry(seconds=60)
@@ -359,7 +359,7 @@ def test_a_link_that_was_slow_gets_the_same_patience_for_the_next_large_command(
     assert link.given_up == pytest.approx([2])
 
 
-def test_a_slow_link_gets_smaller_requests_so_that_no_transport_loses_its_patience():
+def test_slow_link_gets_smaller_requests_to_avoid_transport_timeout():
     link = SlowLink(commands(*[1000] * 200), bytes_per_second=5_000, transport_patience=10)
 
     link.carry(seconds=200)
@@ -367,7 +367,7 @@ def test_a_slow_link_gets_smaller_requests_so_that_no_transport_loses_its_patien
     assert link.is_done
 
 
-def test_a_dead_connection_to_a_live_peer_is_noticed_as_fast_each_time():
+def test_dead_connection_to_live_peer_does_not_increase_timeout():
     link = SlowLink(commands(*[10_000] * 1000), bytes_per_second=10_000_000)
 
     for _ in range(3):
@@ -377,7 +377,7 @@ def test_a_dead_connection_to_a_live_peer_is_noticed_as_fast_each_time():
     assert link.given_up == pytest.approx([2, 2, 2])
 
 
-def test_a_link_that_is_no_longer_slow_gives_the_patience_back():
+def test_timeout_shrinks_when_link_is_fast_again():
     link = SlowLink(commands(900_000), bytes_per_second=300_000)
     link.carry(seconds=60)
     assert link.replicator._window.patience == 4
@@ -399,7 +399,7 @@ def append(replicator, count):
     log.write_staged()
 
 
-def test_what_is_in_memory_is_sent_without_a_pause():
+def test_cached_entries_are_sent_without_throttling():
     _, replicator, sent = far_behind(0.001, entries("1"))
     replicator._progress.next = 2
     for first in (2, 2002):
@@ -410,11 +410,11 @@ def test_what_is_in_memory_is_sent_without_a_pause():
     assert [len(request.entries) for request in sent] == [2000, 2000]
 
 
-# ── entries that the main thread sends itself ──
+# ── inline sends from the main thread ──
 
 
 class Watched(Pipeline):
-    """Knows which thread sent, and can be told to keep it there."""
+    """A pipeline that records the sending thread and blocks it while ``gate`` is clear."""
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
@@ -436,7 +436,7 @@ class WatchedPeer(Peer):
 
 
 def stage(replicator, *data):
-    """What the leader does with new commands, up to its own write."""
+    """Stage, offer and write new commands as the leader does."""
     log = replicator._entries
     before = log.last
     logs = [Log(before.index + 1 + number, 1, data=each) for number, each in enumerate(data)]
@@ -448,7 +448,7 @@ def stage(replicator, *data):
 
 @pytest.fixture
 def parked(start):
-    """A replicator whose peer has everything, and its stream."""
+    """Return an idle replicator whose peer is caught up, with its pipeline and its events."""
     peer = WatchedPeer()
     replicator, facts = start(peer)
     eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are on their way")
@@ -462,7 +462,7 @@ def indexes(stream):
     return [[log.index for log in request.entries] for request in stream.sent]
 
 
-def test_a_command_on_its_own_is_sent_by_the_thread_that_brings_it(parked):
+def test_single_command_is_sent_inline(parked):
     replicator, stream, _ = parked
 
     stage(replicator, b"x")
@@ -472,7 +472,7 @@ def test_a_command_on_its_own_is_sent_by_the_thread_that_brings_it(parked):
     assert stream.senders[-1] == threading.get_ident()
 
 
-def test_a_command_behind_one_that_is_on_its_way_is_left_to_the_replicator(parked):
+def test_command_behind_inflight_request_is_sent_by_replicator_thread(parked):
     replicator, stream, _ = parked
     stage(replicator, b"x")
     sent = len(stream.sent)
@@ -485,7 +485,7 @@ def test_a_command_behind_one_that_is_on_its_way_is_left_to_the_replicator(parke
 
 
 @pytest.mark.parametrize("data", [[b"x"] * 64, [b"x" * 40_000]], ids=["many", "large"])
-def test_much_at_once_is_left_to_the_replicator(parked, data):
+def test_large_batch_is_sent_by_replicator_thread(parked, data):
     replicator, stream, _ = parked
     sent = len(stream.sent)
 
@@ -495,7 +495,7 @@ def test_much_at_once_is_left_to_the_replicator(parked, data):
     assert stream.senders[-1] != threading.get_ident()
 
 
-def test_what_is_offered_while_the_replicator_works_is_sent_by_it_afterwards(parked):
+def test_command_offered_to_busy_replicator_is_sent_afterward(parked):
     replicator, stream, _ = parked
     stream.gate.clear()
     stream.inside.clear()
@@ -503,7 +503,7 @@ def test_what_is_offered_while_the_replicator_works_is_sent_by_it_afterwards(par
     assert stream.inside.wait(PATIENCE)
     sent = len(stream.sent)
 
-    stage(replicator, b"y")  # would wait at the gate for ever if it were sent here
+    stage(replicator, b"y")  # an inline send would block at the gate forever
     assert len(stream.sent) == sent
     stream.gate.set()
     stream.answer()
@@ -511,7 +511,7 @@ def test_what_is_offered_while_the_replicator_works_is_sent_by_it_afterwards(par
     eventually(lambda: indexes(stream)[-1] == [68], "it is sent after them")
 
 
-def test_a_replicator_that_wakes_while_the_main_thread_sends_waits_for_its_turn(parked):
+def test_replicator_waits_for_send_token_during_inline_send(parked):
     replicator, stream, _ = parked
     stream.gate.clear()
     stream.inside.clear()
@@ -532,19 +532,19 @@ def test_a_replicator_that_wakes_while_the_main_thread_sends_waits_for_its_turn(
     assert indexes(stream)[-2] == [4]
 
 
-def test_an_answer_that_leaves_nothing_to_do_waits_for_whoever_looks_next(parked):
+def test_response_needing_no_action_does_not_wake_replicator(parked):
     replicator, stream, facts = parked
     for index in range(4, 40):
         stage(replicator, b"x")
         stream.answer()
-        assert facts[-1].index == index  # the leader knows at once
+        assert facts[-1].index == index  # the leader is notified immediately
     eventually(lambda: not replicator._window.in_flight, "the thread has looked")
 
     senders = stream.senders[-36:]
-    assert senders.count(threading.get_ident()) > 30  # the thread may have been awake now and then
+    assert senders.count(threading.get_ident()) > 30  # the thread may wake occasionally
 
 
-def test_the_peer_hears_of_a_commit_although_nothing_woke_the_replicator(parked):
+def test_commit_index_reaches_peer_without_waking_replicator(parked):
     replicator, stream, _ = parked
     stage(replicator, b"x")
     stream.answer()
@@ -554,8 +554,8 @@ def test_the_peer_hears_of_a_commit_although_nothing_woke_the_replicator(parked)
     assert not stream.sent[-1].entries
 
 
-def test_after_a_long_silence_the_replicator_is_to_be_poked_when_the_write_is_done(parked):
-    """Or else nobody would look for the answer before its long wait is over."""
+def test_inline_send_to_long_idle_replicator_requests_wakeup(parked):
+    """Otherwise the response would not be checked until the replicator's long wait ends."""
     replicator, stream, _ = parked
     replicator._session.leadership.commit_index = 3
     eventually(lambda: stream.sent[-1].leader_commit_index == 3, "the news of the commit")
@@ -568,7 +568,7 @@ def test_after_a_long_silence_the_replicator_is_to_be_poked_when_the_write_is_do
     assert stage(replicator, b"x")
 
 
-def test_a_refused_command_is_looked_at_at_once(parked):
+def test_rejected_inline_send_is_handled_immediately(parked):
     replicator, stream, _ = parked
     stage(replicator, b"x")
 
@@ -577,7 +577,7 @@ def test_a_refused_command_is_looked_at_at_once(parked):
     eventually(lambda: stream.closed, "it goes back to probing")
 
 
-def test_a_stream_that_breaks_under_the_main_threads_hands_is_given_up_by_the_replicator(parked):
+def test_replicator_closes_pipeline_that_fails_during_inline_send(parked):
     replicator, stream, _ = parked
     stream.refuses = True
 
@@ -587,7 +587,7 @@ def test_a_stream_that_breaks_under_the_main_threads_hands_is_given_up_by_the_re
     eventually(lambda: replicator._failures.in_a_row or replicator._transport.probes > 1, "it probes")
 
 
-def test_a_tick_that_finds_the_stream_broken_does_not_end_the_thread(parked):
+def test_replicator_survives_pipeline_failure_during_tick(parked):
     replicator, stream, _ = parked
     stream.refuses = True
     replicator._session.leadership.commit_index = 3
@@ -596,7 +596,7 @@ def test_a_tick_that_finds_the_stream_broken_does_not_end_the_thread(parked):
     eventually(lambda: len(replicator._transport.pipelines) > 1, "a new stream is opened")
 
 
-def test_an_answer_that_came_before_the_stream_broke_counts(parked):
+def test_response_received_before_pipeline_failure_counts(parked):
     replicator, stream, facts = parked
     stage(replicator, b"x")
     stream.answer()
@@ -607,7 +607,7 @@ def test_an_answer_that_came_before_the_stream_broke_counts(parked):
 
 
 class HoldsMore(Peer):
-    """Has taken entries of which the leader does not know that they are committed; lost its disk, once."""
+    """A peer that has entries beyond the leader's commit index. Set ``last`` to 0 to simulate a wipe."""
 
     last = 3
 
@@ -616,7 +616,7 @@ class HoldsMore(Peer):
         return AppendEntriesResponse(FOLLOWER, 1, self.last, request.prev_log_entry <= self.last, True)
 
 
-def test_what_a_peer_holds_is_asked_for_and_not_sent_again(start):
+def test_entries_already_on_peer_are_probed_and_not_resent(start):
     peer = HoldsMore()
     replicator, _ = start(peer, first=2)
 
@@ -626,8 +626,8 @@ def test_what_a_peer_holds_is_asked_for_and_not_sent_again(start):
     assert replicator._progress.next == 4
 
 
-def test_whoever_may_have_lost_its_disk_is_asked_first_for_what_is_committed(start):
-    """An empty server takes notice when it refuses, and of no more than that (rules/membership.py)."""
+def test_possibly_wiped_peer_is_first_probed_at_commit_index(start):
+    """An empty server derives its catch-up target from the request that it rejects."""
     peer = HoldsMore()
     start(peer, first=2)
     eventually(lambda: peer.pipelines, "a stream is opened")
@@ -641,7 +641,7 @@ def test_whoever_may_have_lost_its_disk_is_asked_first_for_what_is_committed(sta
 
 
 class BreaksStreams(HoldsMore):
-    """Lags, says so, and cannot be sent what it lacks."""
+    """A lagging peer that responds to probes but whose pipelines always fail."""
 
     last = 1
 
@@ -661,20 +661,18 @@ class BreaksStreams(HoldsMore):
 
 
 @pytest.mark.parametrize("how", ["cannot be opened", "refuses a batch", "breaks later"])
-def test_after_every_kind_of_failure_the_peer_is_asked_for_what_is_committed_and_left_alone_longer(
-    start, how
-):
+def test_every_pipeline_failure_backs_off_and_probes_at_commit_index(start, how):
     peer = BreaksStreams(how)
     replicator, _ = start(peer, first=3)
 
     eventually(lambda: replicator._failures.in_a_row >= 5, "the back-off grows")
 
     assert peer.asked[:6] == [2, 1] * 3
-    assert len(peer.pipelines) <= 6  # one failure more may have come meanwhile
+    assert len(peer.pipelines) <= 6  # one more failure may have occurred since
 
 
 class GoServer(Peer):
-    """Has entries of these terms from ``first`` on, behind a snapshot, and says no more than where they end."""
+    """A Go peer with entries of the given terms from ``first`` on. It reports only its last index, no hints."""
 
     def __init__(self, first, terms):
         super().__init__()
@@ -693,14 +691,14 @@ class GoServer(Peer):
     [
         (4, "1", [3, 4]),
         (4, "1111111", [3, 10]),
-        (4, "1110000", [3, 10, 9, 8, 7, 6]),  # one by one: a larger step might lead behind its first entry
+        (4, "1110000", [3, 10, 9, 8, 7, 6]),  # one at a time: a larger step could skip past its first entry
         (1, "1111000000", [3, 10, 9, 8, 7, 6, 5, 4]),
         (1, "1100000000", [3, 10, 9, 8, 7, 6, 5, 4, 3, 2]),
         (1, "110", [3, 2]),
     ],
 )
-def test_a_go_server_is_asked_at_its_end_before_it_is_sent_an_older_snapshot(start, first, terms, asked):
-    """It would take that, and its state would go back; with entries behind it, it would refuse what follows."""
+def test_go_server_is_probed_at_its_last_index_before_older_snapshot_is_sent(start, first, terms, asked):
+    """A Go server would install the snapshot and regress, then reject appends if it has later entries."""
     peer = GoServer(first, terms)
     start(peer, first=4, log="1" * 12)
 
@@ -710,7 +708,7 @@ def test_a_go_server_is_asked_at_its_end_before_it_is_sent_an_older_snapshot(sta
 
 
 @pytest.mark.parametrize("first", [4, 81])
-def test_a_go_server_with_many_leftovers_is_brought_up_to_date_although_its_connection_breaks(start, first):
+def test_go_server_with_long_conflict_catches_up_despite_connection_failures(start, first):
     peer = GoServer(1, "1" * 5 + "0" * 60)
     answer = peer.call
 
@@ -730,7 +728,7 @@ def test_a_go_server_with_many_leftovers_is_brought_up_to_date_although_its_conn
 
 
 class FullDisk(GoServer):
-    """Accepts probes, and cannot store entries."""
+    """A Go peer that accepts probes but cannot store entries."""
 
     def pipeline(self, peer, on_reply, on_error):
         pipeline = super().pipeline(peer, on_reply, on_error)
@@ -738,25 +736,25 @@ class FullDisk(GoServer):
         return pipeline
 
 
-def test_a_go_server_that_cannot_store_entries_is_left_alone_longer_and_longer(start):
+def test_replicator_backs_off_when_go_server_cannot_store_entries(start):
     peer = FullDisk(1, "111")
     replicator, _ = start(peer, log="1" * 12)
 
     eventually(lambda: replicator._failures.in_a_row >= 5, "the back-off grows")
 
-    assert len(peer.pipelines) <= 6  # one failure more may have come meanwhile
-    assert set(peer.asked) == {3}  # not further and further back
+    assert len(peer.pipelines) <= 6  # one more failure may have occurred since
+    assert set(peer.asked) == {3}  # the probe index does not move back
 
 
 def behind_a_snapshot(index, count):
-    """A leader's log that begins with ``count`` entries behind the snapshot of entry ``index``."""
+    """Return a log with a snapshot at ``index`` followed by ``count`` entries."""
     store = InmemStore()
     store.store_logs(entries("1" * count, index + 1))
     return NodeLog(store, LogPosition(1, index))
 
 
 class NewestSnapshot:
-    """Of everything up to ``index``."""
+    """A snapshot source whose newest snapshot is at ``index``."""
 
     def __init__(self, index):
         self.meta = SnapshotMeta("1", index, 1, Configuration(), 1, 1)
@@ -766,7 +764,7 @@ class NewestSnapshot:
 
 
 class TakesSnapshots(GoServer):
-    """Has entries behind each one which differ from the leader's, so it refuses what follows; or has no room."""
+    """A peer that rejects appends after each snapshot because its log conflicts, or whose disk is full."""
 
     def __init__(self, has_room):
         super().__init__(1, "0" * 50)
@@ -780,7 +778,7 @@ class TakesSnapshots(GoServer):
 
 
 @pytest.mark.parametrize("has_room", [True, False])
-def test_a_snapshot_that_does_not_help_is_sent_again_only_after_a_growing_pause(start, caplog, has_room):
+def test_ineffective_snapshot_is_resent_with_backoff(start, caplog, has_room):
     caplog.set_level("INFO", "pyraft")
     peer = TakesSnapshots(has_room)
     log = behind_a_snapshot(20, 60)
@@ -788,12 +786,12 @@ def test_a_snapshot_that_does_not_help_is_sent_again_only_after_a_growing_pause(
 
     eventually(lambda: replicator._failures.in_a_row >= 5, "the back-off grows")
 
-    assert peer.sent <= 6  # one failure more may have come meanwhile
+    assert peer.sent <= 6  # one more failure may have occurred since
     assert sum("failed to reach" in message for message in caplog.messages) == (not has_room)
 
 
 class GivesHints(GoServer):
-    """A Python server: all entries of a later term than the leader's differ, and it says where they begin."""
+    """A pyraft peer that returns a conflict hint, skipping entries whose term is above the probed one."""
 
     def call(self, peer, request, timeout):
         response = super().call(peer, request, timeout)
@@ -801,7 +799,7 @@ class GivesHints(GoServer):
         return response if response.success else replace(response, hint_index=agrees, hint_term=1)
 
 
-def test_a_hint_from_before_the_leaders_log_is_followed_in_one_step(start):
+def test_hint_before_leaders_first_entry_is_followed_in_one_step(start):
     peer = GivesHints(1, "1" * 20 + "2" * 40)
     start(peer, first=71, log=behind_a_snapshot(20, 60))
 
@@ -810,8 +808,8 @@ def test_a_hint_from_before_the_leaders_log_is_followed_in_one_step(start):
     assert peer.asked[:2] == [70, 20]
 
 
-def test_a_command_does_not_overtake_the_news_that_the_peer_is_back(parked):
-    """On the old stream it might wait for ever; the news has been put, and the thread has not taken it."""
+def test_no_inline_send_while_reachable_notification_is_pending(parked):
+    """The notification is queued but not handled yet. A command sent on the old pipeline could hang forever."""
     replicator, stream, _ = parked
     replicator._inbox.put = lambda event: None
     sent = len(stream.sent)
@@ -826,11 +824,11 @@ def test_a_command_does_not_overtake_the_news_that_the_peer_is_back(parked):
 
 
 @pytest.mark.parametrize(("batches", "sent_by_main"), [("111", 2), ("12", 1), ("21", 1)])
-def test_the_main_thread_sends_one_command_behind_another_and_leaves_the_rest_to_wait(batches, sent_by_main):
+def test_main_thread_sends_consecutive_batches_inline_only_if_single_commands(batches, sent_by_main):
     runtime, replicator, sent = far_behind(0.0, entries("1"))
     replicator._send_what_is_due()
     replicator._transport.pipelines[0].answer()
-    replicator._turn.give_back()  # as the thread does when it parks
+    replicator._turn.give_back()  # as the thread does when it goes idle
     log = replicator._entries
 
     for count in map(int, batches):

@@ -1,6 +1,6 @@
-"""A server that is a cluster by itself leads at once: there is nobody whose silence it could wait for.
+"""Tests that the only voter of a cluster becomes leader without waiting for an election timeout.
 
-Its timeouts are longer than any test, so whoever waits for one fails.
+The timeouts are longer than any test, so a server that waits for one fails the test.
 """
 
 from contextlib import contextmanager
@@ -31,7 +31,7 @@ def running(store):
 
 
 @pytest.mark.parametrize("members", [ALONE, WITH_NONVOTERS], ids=["alone", "with a member that has no vote"])
-def test_it_leads_at_once_and_after_every_restart(members):
+def test_only_voter_leads_immediately_after_every_restart(members):
     store, network = InmemStore(), InmemNetwork()
     bootstrap_cluster(
         Config(local_id="s1"), store, store, InmemSnapshotStore(), InmemTransport(network, "s1"), members
@@ -44,14 +44,14 @@ def test_it_leads_at_once_and_after_every_restart(members):
             assert raft.term == count + 1
 
 
-def test_it_leads_at_once_when_a_running_server_begins_a_cluster():
+def test_only_voter_leads_immediately_after_live_bootstrap():
     with running(InmemStore()) as raft:
         raft.bootstrap_cluster(ALONE).result(PATIENCE)
 
         assert raft.wait_for_leader(PATIENCE).id == "s1"
 
 
-def test_it_leads_at_once_with_an_empty_directory(tmp_path):
+def test_only_voter_leads_immediately_with_empty_directory(tmp_path):
     transport = InmemTransport(InmemNetwork(), "s1")
     with Raft.open(
         tmp_path,
@@ -64,8 +64,8 @@ def test_it_leads_at_once_with_an_empty_directory(tmp_path):
         assert raft.wait_for_leader(PATIENCE).id == "s1"
 
 
-def test_who_may_have_a_leader_waits_for_it():
-    """The server was one of two, and has not heard that the other's removal is committed: that one may lead."""
+def test_server_is_not_alone_until_removal_of_other_voter_commits():
+    """Until this server learns that the removal is committed, the other voter may still be the leader."""
     node = server("11", term=1, configuration=ALONE)
     node.state.configurations = Configurations(ALONE, 2, voters("s1", "s2"), 0)
     assert not node.state.is_alone
@@ -75,11 +75,11 @@ def test_who_may_have_a_leader_waits_for_it():
 
 
 @pytest.mark.parametrize("members", [voters("s1", "s2"), voters("s2"), Configuration()])
-def test_others_with_a_vote_are_waited_for(members):
+def test_server_is_not_alone_unless_it_is_the_only_voter(members):
     assert not server(term=1, configuration=members).state.is_alone
 
 
-def test_a_sign_of_others_is_a_reason_to_wait():
+def test_only_voter_waits_after_contact_from_a_leader():
     node = server("1", term=1, configuration=ALONE)
     follower = Follower(node)
     follower._draw_patience()
@@ -89,7 +89,7 @@ def test_a_sign_of_others_is_a_reason_to_wait():
     assert not follower._silent_too_long()
 
 
-def test_an_empty_disk_that_may_have_been_another_members_is_a_reason_to_wait():
+def test_only_voter_waits_while_catching_up_after_wipe():
     node = server("1", term=1, configuration=ALONE)
     node.state.save_ballot(Ballot(1, "s1", Newborn(1, 9)))
     follower = Follower(node)

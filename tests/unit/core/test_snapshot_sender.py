@@ -1,4 +1,4 @@
-"""How long a snapshot is sent to a peer."""
+"""Tests for when a snapshot transfer to a peer is aborted."""
 
 import io
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ HEADER = RpcHeader("n1", "n1.test:1")
 
 
 class Sending:
-    """A transport that asks, when a snapshot is half-way, if it is still wanted."""
+    """A transport that checks midway through a snapshot whether the transfer was aborted."""
 
     def __init__(self, meanwhile):
         self.meanwhile = meanwhile
@@ -38,8 +38,10 @@ def is_given_up(meanwhile):
     return transport.was_over
 
 
-def test_a_disk_that_stalls_for_a_moment_does_not_begin_it_anew():
-    """The only voter leads on, and would never get through to those who are to join."""
+def test_brief_disk_stall_does_not_abort_transfer():
+    """A sole voter stays leader through stalls. Restarting the transfer each time would block joining
+    servers.
+    """
 
     def stall(runtime, session):
         session.leadership.write_began_at = runtime.now()
@@ -48,5 +50,5 @@ def test_a_disk_that_stalls_for_a_moment_does_not_begin_it_anew():
     assert not is_given_up(stall)
 
 
-def test_the_end_of_the_session_ends_it():
+def test_stopping_replication_aborts_transfer():
     assert is_given_up(lambda runtime, session: session.end())

@@ -1,4 +1,4 @@
-"""A leader leaves its queue alone while callers who were just answered are on their way, and never for long."""
+"""Tests for the batch delay: the leader briefly defers proposals while woken callers submit their next ones."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tests.support.threads import in_thread
 
 
 class Inbox:
-    """Of a main thread that is alone: where nothing is left, time passes until the deadline."""
+    """An inbox for a single-threaded test. When it is empty, the clock advances to the deadline."""
 
     def __init__(self, runtime):
         self.runtime = runtime
         self.events = []
         self.passed = 0.0
-        self.idle = []  # what happens, one after the other, when there are no events
+        self.idle = []  # actions to run in order whenever the inbox is empty
 
     def put(self, event):
         self.events.append(event)
@@ -33,7 +33,7 @@ class Inbox:
     def take(self, deadline):
         if not self.events and self.idle:
             self.idle.pop(0)()
-        if self.runtime.at >= deadline != self.passed:  # once for each: no flood may starve a timer
+        if self.runtime.at >= deadline != self.passed:  # once per deadline, so events cannot starve a timer
             self.passed = deadline
             return None
         if self.events:
@@ -43,7 +43,7 @@ class Inbox:
 
 
 class Steps:
-    """A leader whose peers are silent.  ``are_coming``: whether callers are on their way."""
+    """A leader whose peers never respond. ``are_coming`` is whether woken callers are still pending."""
 
     def __init__(self):
         self.node = server("1", term=1)
@@ -51,7 +51,7 @@ class Steps:
         self.are_coming = True
         self.asked = 0
         self.hurried_at = []
-        self.come = None  # what they do once they are there
+        self.come = None  # the callback to run once all callers have woken
         self.runtime.after_callers = self.after_callers
         self.runtime.hurry_callers = lambda: self.hurried_at.append(self.runtime.at)
         self.node.inbox = self.inbox = self.node.proposals.channel._inbox = Inbox(self.runtime)
@@ -67,7 +67,7 @@ class Steps:
         return self.are_coming
 
     def meet(self):
-        """The voters answer, so that the lease goes on."""
+        """Record contact with every voter so that the quorum check passes."""
         for session in self.leader._leadership.sessions.values():
             session.contact = self.runtime.at
 
@@ -76,7 +76,7 @@ class Steps:
             self.node.proposals.put((LogType.COMMAND, command, b"", ApplyFuture(self.runtime)))
 
     def serve(self, *idle):
-        """Let the leader run; whenever it has nothing to do, the next of ``idle`` happens."""
+        """Run the leader, calling the next action in ``idle`` whenever its inbox is empty."""
         stop = lambda: self.inbox.put(StopRequested())  # noqa: E731
         self.inbox.idle = [*idle, stop]
         return self.leader._serve()
@@ -94,7 +94,7 @@ def nothing():
     pass
 
 
-def test_what_comes_while_it_waits_becomes_one_batch_and_wakes_nobody():
+def test_proposals_during_delay_form_one_batch_without_wakeups():
     s = Steps()
     seen = []
 
@@ -108,7 +108,7 @@ def test_what_comes_while_it_waits_becomes_one_batch_and_wakes_nobody():
     assert s.hurried_at == []
 
 
-def test_where_nobody_is_on_the_way_it_takes_what_there_is_at_once():
+def test_leader_appends_immediately_when_no_callers_are_pending():
     s = Steps()
     s.are_coming = False
 
@@ -119,7 +119,7 @@ def test_where_nobody_is_on_the_way_it_takes_what_there_is_at_once():
 
 
 @replaces_a_part
-def test_if_they_do_not_come_it_goes_on_in_time_and_has_them_hurry():
+def test_delay_times_out_and_leader_hurries_slow_callers():
     s = Steps()
     began = s.runtime.at
     taken_at = []
@@ -131,7 +131,7 @@ def test_if_they_do_not_come_it_goes_on_in_time_and_has_them_hurry():
     assert taken_at == [began + LONGEST_WAIT_FOR_CALLERS] == s.hurried_at
 
 
-def test_an_earlier_timer_does_not_end_the_wait():
+def test_earlier_timer_does_not_end_the_delay():
     s = Steps()
     began = s.runtime.at
     checked_at = []
@@ -146,7 +146,7 @@ def test_an_earlier_timer_does_not_end_the_wait():
     assert checked_at[0] == began + 0.8 * LONGEST_WAIT_FOR_CALLERS
 
 
-def test_one_wait_after_the_other_puts_no_other_timer_off():
+def test_consecutive_delays_do_not_postpone_other_timers():
     s = Steps()
     checked_at = []
     s.leader._lease.has_ended = lambda: checked_at.append(s.runtime.at)
@@ -175,7 +175,7 @@ def test_one_wait_after_the_other_puts_no_other_timer_off():
         (0.04, 8, True),
     ],
 )
-def test_callers_that_take_long_for_as_many_as_they_are_are_hurried(seconds, count, is_slow):
+def test_callers_are_hurried_when_slow_relative_to_their_number(seconds, count, is_slow):
     s = Steps()
 
     def come():
@@ -189,7 +189,7 @@ def test_callers_that_take_long_for_as_many_as_they_are_are_hurried(seconds, cou
     assert [len(batch) for batch in s.batches] == [count]
 
 
-def test_what_ends_a_wait_begins_no_other_and_the_next_command_does():
+def test_only_a_new_command_starts_the_next_delay():
     s = Steps()
 
     s.serve(lambda: s.put(b"1"), lambda: s.come(), lambda: s.put(b"2"), lambda: s.put(b"3"), lambda: s.come())
@@ -198,7 +198,7 @@ def test_what_ends_a_wait_begins_no_other_and_the_next_command_does():
     assert s.asked == 2
 
 
-def test_it_does_not_wait_with_a_whole_batch():
+def test_full_batch_is_not_delayed():
     for limit in (dict(max_append_entries=2), dict(max_append_bytes=100)):
         s = Steps()
         s.node.config = s.node.config.__class__(local_id="s1", **limit)
@@ -210,7 +210,7 @@ def test_it_does_not_wait_with_a_whole_batch():
         assert [command for batch in s.batches for command in batch] == [b"1", b"2"]
 
 
-def test_it_does_not_wait_before_the_rest_of_a_queue():
+def test_remainder_of_queue_is_not_delayed():
     s = Steps()
     s.node.config = s.node.config.__class__(local_id="s1", max_append_entries=2)
     s.put(b"1", b"2", b"3")
@@ -221,18 +221,18 @@ def test_it_does_not_wait_before_the_rest_of_a_queue():
     assert s.asked == 0
 
 
-def test_it_does_not_wait_for_the_first_command():
+def test_empty_queue_starts_no_delay():
     s = Steps()
-    s.inbox.put(ProposalsWaiting())  # of what was taken long ago
+    s.inbox.put(ProposalsWaiting())  # a stale notification
 
     s.serve()
 
     assert s.asked == 0
 
 
-def test_who_waits_for_room_ends_the_wait():
+def test_caller_blocked_on_full_queue_ends_the_delay():
     s = Steps()
-    s.put(*[b"%d" % n for n in range(100)])  # all that it holds
+    s.put(*[b"%d" % n for n in range(100)])  # fills the queue
     s.inbox.events.clear()
     s.inbox.put(ProposalsWaiting())
     joined = []
@@ -247,7 +247,7 @@ def test_who_waits_for_room_ends_the_wait():
     assert s.hurried_at == []
 
 
-def test_a_handover_refuses_what_waits_as_soon_as_the_wait_is_over():
+def test_transfer_rejects_queued_proposals_when_the_delay_ends():
     s = Steps()
     handed_over = RaftFuture(s.runtime)
 
@@ -260,10 +260,10 @@ def test_a_handover_refuses_what_waits_as_soon_as_the_wait_is_over():
 
     assert s.batches == []
     assert len(s.node.proposals) == 0
-    assert s.asked == 1  # during the handover it waits for nobody
+    assert s.asked == 1  # no delay starts during the transfer
 
 
-def test_the_next_role_refuses_what_was_left_waiting_and_hears_of_more():
+def test_next_role_rejects_queued_proposals_and_is_notified_of_new_ones():
     s = Steps()
     s.serve(lambda: s.put(b"1"))
     [(_, _, _, waiting)] = s.node.proposals._items
@@ -279,11 +279,11 @@ def test_the_next_role_refuses_what_was_left_waiting_and_hears_of_more():
     assert s.inbox.events == [ProposalsWaiting()]
 
 
-def test_a_leader_whose_lease_ended_meanwhile_takes_nothing():
+def test_leader_that_loses_quorum_during_delay_appends_nothing():
     s = Steps()
     lease, both_at = s.leader._lease, s.runtime.at + LONGEST_WAIT_FOR_CALLERS
     lease.plan_check = lambda: setattr(lease, "check_at", both_at)
-    lease._ends_at = lambda now: both_at - 1  # everybody has been silent
+    lease._ends_at = lambda now: both_at - 1  # no peer has responded
 
     transition = s.serve(lambda: s.put(b"1"), nothing)
 
@@ -291,7 +291,7 @@ def test_a_leader_whose_lease_ended_meanwhile_takes_nothing():
     assert s.batches == []
 
 
-def test_a_leader_that_is_no_member_any_more_takes_nothing():
+def test_removed_leader_appends_nothing():
     s = Steps()
     s.put(b"1")
     s.leader._appending.append_waiting()
@@ -304,7 +304,7 @@ def test_a_leader_that_is_no_member_any_more_takes_nothing():
 
 
 @replaces_a_part
-def test_a_write_after_a_wait_that_takes_too_long_ends_the_leadership():
+def test_leader_steps_down_when_write_after_delay_stalls():
     s = Steps()
     write = s.node.state.log.write_staged
 
@@ -335,7 +335,7 @@ def lose_lanes(raft):
 
 
 @pytest.mark.usefixtures("nobody_looks_for_itself")
-def test_callers_of_a_leader_are_all_answered_though_a_lane_is_lost():
+def test_all_applies_complete_despite_lost_wakeup_lane():
     with stage(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=0.2) as s:
         s.make_it_lead()
         lose_lanes(s.raft)
@@ -346,7 +346,7 @@ def test_callers_of_a_leader_are_all_answered_though_a_lane_is_lost():
 
 
 @pytest.mark.usefixtures("nobody_looks_for_itself")
-def test_who_waits_for_a_barrier_is_answered_though_its_lane_is_lost(monkeypatch):
+def test_barrier_completes_despite_lost_wakeup_lane(monkeypatch):
     asleep = []
     sleep = CallerSignal._sleep
     monkeypatch.setattr(CallerSignal, "_sleep", lambda self, left: asleep.append(self) or sleep(self, left))
@@ -364,7 +364,7 @@ def test_who_waits_for_a_barrier_is_answered_though_its_lane_is_lost(monkeypatch
 
 
 @pytest.mark.usefixtures("nobody_looks_for_itself")
-def test_callers_hear_of_the_end_though_a_lane_is_lost():
+def test_shutdown_fails_all_callers_despite_lost_wakeup_lane():
     with stage() as s:
         s.make_it_lead()
         s.s2.holds_appends = s.s3.holds_appends = True
@@ -378,7 +378,7 @@ def test_callers_hear_of_the_end_though_a_lane_is_lost():
         assert all(isinstance(joined(), RaftError) for joined in answers)
 
 
-def test_many_callers_and_one_who_never_blocks_are_all_answered():
+def test_blocking_and_nonblocking_callers_all_get_results():
     with stage() as s:
         s.make_it_lead()
 

@@ -1,4 +1,4 @@
-"""A running leader among scripted peers: what it sends, counts, commits, and leaves behind."""
+"""Tests for a leader with scripted peers: replication, commitment and loss of leadership."""
 
 from dataclasses import replace
 
@@ -28,7 +28,7 @@ from tests.support.nodes import (
 )
 
 
-def test_a_new_leader_begins_its_term_with_a_no_op_and_shows_it_to_no_fsm():
+def test_new_leader_appends_no_op_that_fsm_does_not_see():
     with stage() as s:
         s.make_it_lead()
 
@@ -39,7 +39,7 @@ def test_a_new_leader_begins_its_term_with_a_no_op_and_shows_it_to_no_fsm():
         assert s.fsm.applied == []
 
 
-def test_a_command_is_committed_with_one_of_two_followers():
+def test_command_commits_with_one_of_two_followers():
     with stage() as s:
         s.make_it_lead()
         s.s3.holds_appends = True
@@ -50,7 +50,7 @@ def test_a_command_is_committed_with_one_of_two_followers():
         assert future.index == s.s2.matched == s.raft.commit_index
 
 
-def test_a_command_without_a_majority_is_not_committed_until_there_is_one():
+def test_command_does_not_commit_until_quorum_has_it():
     with stage() as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
@@ -66,8 +66,8 @@ def test_a_command_without_a_majority_is_not_committed_until_there_is_one():
         assert future.result(PATIENCE) == b"B"
 
 
-def test_an_entry_of_an_older_term_is_committed_only_with_the_no_op():
-    # Both followers take the old entry and leave the no-op unanswered.
+def test_entry_from_older_term_commits_only_with_the_no_op():
+    # Both followers have the old entry but do not acknowledge the no-op.
     with stage() as s:
         s.s2.sends(append_request(2, prev=(1, 1), logs=entries("2", first=2)))
         s.s2.matched = s.s3.matched = 2
@@ -83,7 +83,7 @@ def test_an_entry_of_an_older_term_is_committed_only_with_the_no_op():
 
 
 @replaces_a_part
-def test_of_commands_that_were_written_together_only_those_that_are_committed_are_applied(monkeypatch):
+def test_only_committed_prefix_of_a_batch_is_applied(monkeypatch):
     steps = Steps()
     applied = []
     monkeypatch.setattr(
@@ -98,7 +98,7 @@ def test_of_commands_that_were_written_together_only_those_that_are_committed_ar
     assert [future for _, future in applied] == futures
 
 
-def test_commands_that_wait_together_are_written_together():
+def test_queued_commands_are_written_in_one_batch():
     store = StallingStore()
     with stage(store=store) as s:
         s.make_it_lead()
@@ -116,7 +116,7 @@ def test_commands_that_wait_together_are_written_together():
         assert s.raft.metrics()["appended_batches_total"] - written == 2
 
 
-def test_results_belong_to_their_commands_in_the_order_of_the_log():
+def test_results_match_their_commands_in_log_order():
     with stage() as s:
         s.make_it_lead()
 
@@ -126,13 +126,13 @@ def test_results_belong_to_their_commands_in_the_order_of_the_log():
         assert [f.index for f in futures] == indexes(s.fsm.applied)
 
 
-def test_a_follower_that_lacks_entries_is_found_by_its_hint_and_sent_them():
+def test_leader_follows_hint_and_sends_missing_entries():
     with stage() as s:
         s.make_it_lead()
         for n in range(20):
             s.raft.apply(b"%d" % n).result(PATIENCE)
 
-        # s3 says that it holds nothing: then everything from the first entry on is sent.
+        # s3 now reports an empty log, so the leader resends everything from the first entry.
         eventually(lambda: s.s3.matched == s.raft.last_index)
         s.s3.is_strict, s.s3.matched = True, 0
         s.s3.requests.clear()
@@ -142,7 +142,7 @@ def test_a_follower_that_lacks_entries_is_found_by_its_hint_and_sent_them():
         assert indexes(s.s3.received_entries())[-s.raft.last_index :] == list(range(1, s.raft.last_index + 1))
 
 
-def test_no_request_says_that_more_is_committed_than_it_proves():
+def test_leader_commit_index_never_exceeds_last_entry_of_request():
     with stage() as s:
         s.make_it_lead()
         for n in range(30):
@@ -154,7 +154,7 @@ def test_no_request_says_that_more_is_committed_than_it_proves():
                 assert request.leader_commit_index <= request.prev_log_entry + len(request.entries)
 
 
-def test_followers_learn_of_the_last_commit_though_nothing_else_is_sent():
+def test_idle_leader_sends_final_commit_index_to_followers():
     with stage(commit_timeout=0.01) as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
@@ -168,7 +168,7 @@ def test_followers_learn_of_the_last_commit_though_nothing_else_is_sent():
 # -- losing leadership --
 
 
-def test_what_was_in_flight_when_leadership_ended_has_an_unknown_outcome():
+def test_inflight_commands_have_unknown_outcome_after_step_down():
     with stage() as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
@@ -182,9 +182,9 @@ def test_what_was_in_flight_when_leadership_ended_has_an_unknown_outcome():
         assert s.raft.apply(b"b").exception(PATIENCE).leader_id == "s3"
 
 
-def test_commands_that_never_got_into_the_log_are_refused_as_not_applied():
-    # The log may not run further ahead of the FSM, so these wait in the queue; then leadership ends.
-    # Nobody stands within the minute: what refuses them is the end of the leadership itself.
+def test_queued_commands_are_rejected_as_not_applied_after_step_down():
+    # The log is as far ahead of the FSM as allowed, so these commands stay queued until the leader steps
+    # down. The long timeouts rule out an election, so only the step-down can reject them.
     patient = dict(heartbeat_timeout=60.0, election_timeout=60.0, leader_lease_timeout=60.0)
     with stage(max_uncommitted_entries=1, max_append_entries=1, **patient) as s:
         s.make_it_lead()
@@ -201,12 +201,12 @@ def test_commands_that_never_got_into_the_log_are_refused_as_not_applied():
 
 
 def applied(steps, count):
-    """The FSM gets on by ``count`` entries, and the leader hears of it."""
+    """Advance the applied index by ``count`` and notify the leader."""
     steps.node.fsm.applied_index += count
     steps.leader._appending.append_waiting()
 
 
-def test_the_log_runs_no_further_ahead_of_the_fsm_than_it_may():
+def test_unapplied_entries_are_limited_by_max_uncommitted_entries():
     steps = Steps()
     applied(steps, steps.last)
     steps.node.config = replace(steps.node.config, max_uncommitted_entries=10)
@@ -219,7 +219,7 @@ def test_the_log_runs_no_further_ahead_of_the_fsm_than_it_may():
     assert steps.last - steps.node.fsm.applied_index == 10
 
 
-def test_room_for_a_few_of_many_commands_is_not_worth_a_write():
+def test_leader_waits_for_enough_capacity_before_writing_next_batch():
     steps = Steps()
     applied(steps, steps.last)
     steps.node.config = replace(steps.node.config, max_uncommitted_entries=10)
@@ -232,7 +232,7 @@ def test_room_for_a_few_of_many_commands_is_not_worth_a_write():
     assert steps.last == end + 5
 
 
-def test_the_log_runs_no_more_bytes_ahead_of_the_fsm_than_it_may_and_takes_any_command_when_that_is_done():
+def test_unapplied_bytes_are_limited_but_largest_command_is_still_accepted():
     steps = Steps()
     applied(steps, steps.last)
     steps.node.config = replace(steps.node.config, max_command_bytes=1000, max_uncommitted_bytes=1000)
@@ -247,7 +247,7 @@ def test_the_log_runs_no_more_bytes_ahead_of_the_fsm_than_it_may_and_takes_any_c
     assert len(steps.node.proposals) == 0
 
 
-def test_a_leader_that_is_one_no_more_has_heard_from_a_leader_until_then():
+def test_stepping_down_records_leader_contact_and_clears_leader():
     steps = Steps()
     steps.pass_time(5)
 
@@ -257,7 +257,7 @@ def test_a_leader_that_is_one_no_more_has_heard_from_a_leader_until_then():
     assert steps.node.current_leader() is None
 
 
-def test_acknowledgements_of_a_former_leadership_count_for_nothing():
+def test_acknowledgments_from_previous_term_are_ignored():
     with stage() as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
@@ -278,7 +278,7 @@ def test_acknowledgements_of_a_former_leadership_count_for_nothing():
         eventually(lambda: s.raft.commit_index > before)
 
 
-def test_a_leader_that_no_quorum_answers_steps_down():
+def test_leader_steps_down_without_quorum():
     with stage(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.1) as s:
         s.make_it_lead()
 
@@ -288,19 +288,20 @@ def test_a_leader_that_no_quorum_answers_steps_down():
         assert s.raft.leader_id is None
 
 
-def test_one_of_two_followers_is_quorum_enough_to_go_on_leading():
+def test_leader_stays_in_place_while_one_of_two_followers_responds():
     with stage(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=1.0) as s:
         s.make_it_lead()
         term = s.raft.term
         s.s3.mute = True
         s.s2.requests.clear()
 
-        eventually(lambda: len(s.s2.received(AppendEntriesRequest)) >= 15)  # more than one lease
+        # Longer than one leader_lease_timeout.
+        eventually(lambda: len(s.s2.received(AppendEntriesRequest)) >= 15)
 
         assert (s.raft.state, s.raft.term) == (RaftState.LEADER, term)
 
 
-def test_a_removed_leader_of_an_older_term_is_told_so():
+def test_leader_rejects_append_with_stale_term():
     with stage() as s:
         s.make_it_lead()
 
@@ -310,7 +311,7 @@ def test_a_removed_leader_of_an_older_term_is_told_so():
         assert s.raft.state is RaftState.LEADER
 
 
-def test_a_leader_gives_way_to_a_candidate_that_it_chose_itself():
+def test_leader_votes_for_transfer_candidate_and_steps_down():
     with stage() as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
@@ -325,7 +326,7 @@ def test_a_leader_gives_way_to_a_candidate_that_it_chose_itself():
         assert s.raft.term == term + 1
 
 
-def test_a_leader_whose_very_first_write_stalls_steps_down_when_it_returns():
+def test_leader_steps_down_after_its_first_write_stalls():
     store = stored("1")
     node = server(term=2, store=store)
     node.spawn = lambda name, run: None
@@ -337,16 +338,16 @@ def test_a_leader_whose_very_first_write_stalls_steps_down_when_it_returns():
         really(logs)
 
     store.store_logs = stall
-    node.inbox.put(StopRequested())  # what it would find if it went on leading
+    node.inbox.put(StopRequested())  # ends the test if the leader does not step down
 
     assert Leader(node).run().role is RoleName.FOLLOWER
 
 
-def test_a_leader_whose_disk_stalls_at_the_checksum_of_its_log_keeps_nobody_from_electing_another():
+def test_leader_stops_heartbeats_while_checksum_write_stalls():
     steps = Steps()
     node, sessions = steps.node, steps.leader._leadership.sessions.values()
     state, patience = node.state, node.config.election_timeout
-    state.remembers_at = state.commit_index + 1  # in a real log every 65,536 entries
+    state.remembers_at = state.commit_index + 1  # normally once every 65,536 entries
     may_send = []
     store = state._stable.set
 
@@ -363,10 +364,10 @@ def test_a_leader_whose_disk_stalls_at_the_checksum_of_its_log_keeps_nobody_from
     assert all(session.may_send(node.runtime.now(), patience) for session in sessions)
 
 
-# -- standing because the leader says so --
+# -- TimeoutNow --
 
 
-def test_timeout_now_makes_a_follower_stand_without_a_pre_vote():
+def test_timeout_now_starts_election_without_pre_vote():
     with stage() as s:
         s.make_it_lead()
 
@@ -374,13 +375,13 @@ def test_timeout_now_makes_a_follower_stand_without_a_pre_vote():
 
 
 @pytest.mark.parametrize("who", ["s3", "s9"], ids=["another member", "a stranger"])
-def test_timeout_now_of_somebody_who_does_not_lead_is_refused(who):
+def test_timeout_now_from_non_leader_is_rejected(who):
     with stage() as s:
         s.s2.sends(append_request(2, leader="s2"))
 
         with pytest.raises(TransportError, match="s1 rejected TimeoutNow"):
             s.s2.sends(TimeoutNowRequest(RpcHeader(who, who)))
-        s.s2.sends(append_request(2, leader="s2"))  # answered after it
+        s.s2.sends(append_request(2, leader="s2"))  # handled after the TimeoutNow
 
         assert s.raft.state is RaftState.FOLLOWER
         assert not s.s3.received(RequestVoteRequest)

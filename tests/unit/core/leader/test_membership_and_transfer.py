@@ -1,4 +1,4 @@
-"""Changes of membership and transfers on a leader's main thread, step by step: no other thread runs."""
+"""Single-threaded, step-by-step tests of membership changes and leadership transfers on the leader."""
 
 import pytest
 
@@ -22,7 +22,7 @@ from tests.support.nodes import S1_TO_S3, voters
 A_LONG_TIME = 1000.0
 
 
-def test_a_promotion_to_a_wrong_address_that_is_given_up_leaves_the_member_where_it_was():
+def test_timed_out_promotion_to_wrong_address_restores_old_address():
     s4 = Server("s4", "s4", Suffrage.NONVOTER)
     steps = Steps(Configuration((*S1_TO_S3.servers, s4)))
     future = steps.change(Change.ADD_VOTER, "s4", "elsewhere", timeout=1)
@@ -37,7 +37,7 @@ def test_a_promotion_to_a_wrong_address_that_is_given_up_leaves_the_member_where
     assert "Nothing was changed" in str(error)
 
 
-def test_a_change_that_is_asked_for_during_a_transfer_is_refused_at_once():
+def test_membership_change_during_transfer_is_rejected_immediately():
     steps = Steps()
     steps.transfer("s2")
 
@@ -48,10 +48,10 @@ def test_a_change_that_is_asked_for_during_a_transfer_is_refused_at_once():
 
 
 @pytest.mark.parametrize("ending", ["the target cannot be told", "it takes too long"])
-def test_a_change_that_had_waited_before_a_transfer_is_made_when_that_has_failed(ending):
+def test_change_queued_before_transfer_proceeds_when_transfer_fails(ending):
     steps = Steps()
     steps.change(Change.ADD_NONVOTER, "s8")  # not committed yet
-    steps.change(Change.ADD_NONVOTER, "s9")  # waits for it
+    steps.change(Change.ADD_NONVOTER, "s9")  # queued behind the first change
     transfer = steps.transfer("s2")
     steps.commit()
     assert "s9" not in steps.members
@@ -65,7 +65,7 @@ def test_a_change_that_had_waited_before_a_transfer_is_made_when_that_has_failed
     assert isinstance(steps.error_of(transfer), TransferFailedError)
 
 
-def test_a_change_that_waits_behind_a_restore_is_made_when_that_is_given_up():
+def test_change_queued_behind_restore_proceeds_when_restore_is_aborted():
     steps = Steps()
     restore = RaftFuture(steps.node.runtime)
     backup = SnapshotMeta("outside", 1, 1, Configuration(), 0, 0)
@@ -78,7 +78,7 @@ def test_a_change_that_waits_behind_a_restore_is_made_when_that_is_given_up():
     assert "s9" in steps.members
 
 
-def test_a_removed_server_has_an_election_timeout_to_hear_that_its_removal_is_committed():
+def test_replication_to_removed_server_continues_for_one_election_timeout():
     steps = Steps()
     removed = steps.leader._peers.session_of("s3")
     steps.change(Change.REMOVE_SERVER, "s3")
@@ -91,10 +91,10 @@ def test_a_removed_server_has_an_election_timeout_to_hear_that_its_removal_is_co
     assert not removed.alive
 
 
-def test_a_server_that_has_caught_up_during_a_transfer_becomes_a_voter_when_that_has_failed():
+def test_server_caught_up_during_transfer_is_promoted_when_transfer_fails():
     steps = Steps()
     steps.change(Change.ADD_VOTER, "s4")
-    transfer = steps.transfer("s2")  # which was told to stand: it has the whole log
+    transfer = steps.transfer("s2")  # s2 has the full log, so it is sent TimeoutNow
     end = steps.node.state.log.last
 
     steps.hold("s4")
@@ -105,7 +105,7 @@ def test_a_server_that_has_caught_up_during_a_transfer_becomes_a_voter_when_that
     assert isinstance(steps.error_of(transfer), TransferFailedError)
 
 
-def test_changes_that_waited_behind_one_that_is_given_up_are_made_one_after_the_other():
+def test_changes_queued_behind_timed_out_change_proceed_in_order():
     steps = Steps(voters("s1"))
     missing = steps.change(Change.ADD_VOTER, "s9", timeout=1)
     before = steps.node.state.log.last.index
@@ -121,7 +121,7 @@ def test_changes_that_waited_behind_one_that_is_given_up_are_made_one_after_the_
 
 
 @pytest.mark.parametrize("silent", ["s2", "s3"])
-def test_leadership_goes_to_a_voter_that_was_heard_lately_rather_than_to_one_that_is_silent(silent):
+def test_transfer_prefers_recently_contacted_voter(silent):
     steps = Steps()
     steps.node.runtime.at += A_LONG_TIME
     steps.hold(({"s2", "s3"} - {silent}).pop())
@@ -131,7 +131,7 @@ def test_leadership_goes_to_a_voter_that_was_heard_lately_rather_than_to_one_tha
     assert {steps.leader._transfers._target.id, silent} == {"s2", "s3"}
 
 
-def test_a_transfer_to_an_address_goes_to_the_voter_there_whoever_else_is_more_up_to_date():
+def test_transfer_by_address_ignores_more_up_to_date_voter():
     steps = Steps(Configuration.of_voters({"s1": "here:1", "s2": "there:1", "s3": "there:2"}))
     steps.apply(b"a")
     steps.hold("s2")
@@ -151,7 +151,7 @@ def test_a_transfer_to_an_address_goes_to_the_voter_there_whoever_else_is_more_u
         ("s4", NotVoterError, "not a voter"),
     ],
 )
-def test_a_transfer_to_an_address_without_another_voter_is_refused(address, kind, why):
+def test_transfer_to_address_without_another_voter_is_rejected(address, kind, why):
     steps = Steps(Configuration((*S1_TO_S3.servers, Server("s4", "s4", Suffrage.NONVOTER))))
 
     error = steps.error_of(steps.transfer(address=address))

@@ -1,4 +1,4 @@
-"""What servers that begin a cluster together say about each other's lists."""
+"""Tests for comparing the initial configurations of servers that bootstrap a cluster together."""
 
 import pytest
 
@@ -18,7 +18,7 @@ OURS = Configuration.of_voters({"n1": "127.0.0.1:1", "n2": "b:1", "n3": "c:1"})
 
 
 def but(**changed):
-    """Our list with other addresses; None takes a server out."""
+    """Return the local configuration with changed addresses. None removes a server."""
     members = {server.id: server.address for server in OURS.servers} | changed
     return Configuration.of_voters({id: address for id, address in members.items() if address})
 
@@ -44,20 +44,20 @@ def but(**changed):
         ),
     ],
 )
-def test_every_difference_is_named_and_both_lists_are_shown(theirs, says):
+def test_mismatch_message_names_each_difference_and_both_configurations(theirs, says):
     text = difference(OURS, "n2", theirs)
     assert says in text
     for members in (OURS, theirs):
         assert all(f"{server.id!r}: {server.address!r}" in text for server in members.servers)
 
 
-def test_the_order_of_a_list_is_no_difference():
+def test_server_order_is_not_a_mismatch():
     theirs = Configuration(reversed(OURS.servers))
     assert difference(OURS, "n2", theirs) is None
     assert in_order(theirs) == OURS
 
 
-def test_who_has_no_list_or_does_not_say_it_does_not_disagree():
+def test_peer_with_unknown_or_equal_configuration_does_not_disagree():
     for silent in (
         Standing(0, 0),
         Standing(1, None),
@@ -67,23 +67,23 @@ def test_who_has_no_list_or_does_not_say_it_does_not_disagree():
         assert disagreement(OURS, "n2", silent) is None
 
 
-def test_a_list_counts_that_is_in_the_log_already_but_not_in_a_cluster_that_works():
+def test_logged_configuration_is_compared_unless_cluster_is_already_running():
     assert disagreement(OURS, "n2", Standing(1, 1, but(n3=None)))
     assert disagreement(OURS, "n2", Standing(0, 0, first_members=but(n3=None)))
     assert disagreement(OURS, "n2", Standing(2, 2, but(n3=None))) is None
     assert cluster_exists([Standing(0, 0), Standing(2, 2)])
 
 
-def test_an_outsider_is_one_whom_no_member_knows():
+def test_server_is_non_member_only_if_no_member_lists_it():
     without, with_it = Standing(2, 5, but(n1=None)), Standing(2, 6, OURS)
     assert is_outsider("n1", [without, Standing(0, 0, first_members=OURS)])
     assert not is_outsider("n1", [without, with_it])
-    assert not is_outsider("n1", [Standing(5, None)])  # a Go server does not say who its members are
+    assert not is_outsider("n1", [Standing(5, None)])  # a Go server does not report its configuration
     assert not is_outsider("n1", [])
 
 
-def test_who_has_heard_all_waits_for_nobody(caplog):
-    """What else is in the way, as a list that differs, is said by itself."""
+def test_no_waiting_message_once_all_peers_have_responded(caplog):
+    """Other obstacles, such as a configuration mismatch, are logged separately."""
     caplog.set_level("INFO")
     node = server()
     node.spawn = lambda name, run: None

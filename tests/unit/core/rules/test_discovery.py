@@ -1,4 +1,4 @@
-"""A server with an empty disk: whom it must hear, how it begins, and when it has grown up."""
+"""Tests for a server that starts with an empty disk: discovery, initial hard state and catch-up."""
 
 from dataclasses import replace
 
@@ -25,34 +25,34 @@ def members(*ids, at=""):
 
 
 @pytest.mark.parametrize("n", SIZES)
-def test_whoever_a_promise_was_made_to_is_among_those_heard(n):
+def test_discovery_contacts_every_other_voter(n):
     others = {f"s{number}" for number in range(1, n)}
 
     assert voters_to_hear("s0", members("s0", *others), []).keys() == others
 
 
-def test_voters_that_joined_later_are_heard_too_as_soon_as_anybody_tells_of_them():
+def test_discovery_includes_voters_reported_by_peers():
     listed = members("s1", "s2", "s3")
     told = Standing(4, 90, members("s1", "s2", "s3", "s4"))
 
     assert voters_to_hear("s1", listed, [Standing(4, 80, listed), told]).keys() == {"s2", "s3", "s4"}
 
 
-def test_a_voter_that_moved_is_looked_for_at_both_addresses():
+def test_voter_with_changed_address_is_probed_at_both_addresses():
     told = Standing(4, 90, members("s1", "s2", at="-new"))
 
     assert voters_to_hear("s1", members("s1", "s2"), [told]) == {"s2": {"s2", "s2-new"}}
 
 
-def test_nonvoters_promise_nothing_and_need_not_be_heard():
+def test_discovery_skips_nonvoters():
     told = Standing(4, 90, Configuration((Server("s9", "s9", Suffrage.NONVOTER),)))
 
     assert voters_to_hear("s1", members("s1", "s2"), [told]).keys() == {"s2"}
 
 
-def test_hearing_one_member_of_every_majority_would_not_be_enough():
-    # y leads and has entry 100; x acknowledged it and was wiped; z, w and v end at 99.
-    # They are a member of every majority, and know nothing of x's promise.
+def test_responses_from_one_member_of_every_quorum_are_not_enough():
+    # Leader y has entry 100, which x acknowledged before it was wiped. z, w and v end at 99. They intersect
+    # every quorum, yet none of them knows about x's acknowledgment.
     ballot, _ = arrives(Standing(5, 99), Standing(5, 99), Standing(5, 99))
     without_y = is_grown_up(ballot.newborn, LogPosition(5, 99), LogPosition(5, 100))
     ballot, _ = arrives(Standing(5, 99), Standing(5, 99), Standing(5, 99), Standing(5, 100))
@@ -66,30 +66,30 @@ def arrives(*heard, own=Ballot()):  # noqa: B008  (a value)
     return ballot_on_arrival(own, "s1", standings)
 
 
-def test_where_nobody_holds_anything_a_cluster_is_begun():
+def test_cluster_is_new_when_all_peers_are_empty():
     assert arrives(Standing(0, 0), Standing(0, 0)) == (Ballot(1, "s1"), True)
 
 
-def test_a_bootstrap_entry_alone_is_no_history():
+def test_cluster_is_new_when_peers_have_only_bootstrap_entry():
     assert arrives(Standing(1, 1), Standing(0, 0)) == (Ballot(1, "s1"), True)
 
 
-def test_the_vote_of_the_highest_term_heard_is_spent_because_it_may_have_been_given():
-    # Somebody stood in term 7, perhaps with our vote, and no entry was appended yet.
+def test_vote_in_highest_reported_term_is_treated_as_already_cast():
+    # A candidate campaigned in term 7, possibly with this server's vote, but no entry has been appended yet.
     ballot, is_new = arrives(Standing(1, 1), Standing(7, 1))
 
     assert is_new
     assert ballot == Ballot(7, "s1")
 
 
-def test_where_somebody_is_past_the_bootstrap_entry_it_begins_as_a_newborn():
+def test_catch_up_target_is_set_when_peer_is_past_bootstrap_entry():
     ballot, is_new = arrives(Standing(3, 40), Standing(4, 12))
 
     assert not is_new
     assert ballot == Ballot(4, "s1", Newborn(term=4, target=40))
 
 
-def test_a_peer_that_cannot_say_what_it_holds_still_says_by_its_term_whether_there_were_elections():
+def test_term_of_peer_with_unknown_last_index_shows_past_elections():
     assert arrives(Standing(1, None), Standing(0, None)) == (Ballot(1, "s1"), True)
     assert arrives(Standing(3, None), Standing(3, 9)) == (
         Ballot(3, "s1", Newborn(3, UNKNOWN_TARGET)),
@@ -97,11 +97,11 @@ def test_a_peer_that_cannot_say_what_it_holds_still_says_by_its_term_whether_the
     )
 
 
-def test_a_server_that_is_alone_begins_at_once():
+def test_single_server_bootstraps_immediately():
     assert arrives() == (Ballot(1, "s1"), True)
 
 
-def test_it_never_goes_back_in_term():
+def test_discovery_never_lowers_the_term():
     ballot, _ = arrives(Standing(3, 9), own=Ballot(8))
 
     assert ballot.term == 8
@@ -126,7 +126,7 @@ def test_it_never_goes_back_in_term():
         "an entry of an older term at the target: another may have been acknowledged there",
     ],
 )
-def test_when_it_has_grown_up(held, grown_up):
+def test_catch_up_depends_on_term_and_index_of_committed_entry(held, grown_up):
     assert is_grown_up(Newborn(4, 40), committed=held, last=LogPosition(9, 99)) is grown_up
 
 
@@ -135,7 +135,7 @@ def test_when_it_has_grown_up(held, grown_up):
     [(LogPosition(3, 29), False), (LogPosition(3, 30), True), (LogPosition(4, 7), True)],
     ids=["one short of it", "there", "in a later term"],
 )
-def test_who_came_to_be_added_may_stand_where_it_would_vote_for_others(last, grown_up):
+def test_joining_server_may_campaign_once_its_own_log_would_get_its_vote(last, grown_up):
     newborn = Newborn(4, 40, LogPosition(3, 30))
 
     assert newborn.may_vote_for(last) is grown_up
@@ -159,7 +159,7 @@ def test_who_came_to_be_added_may_stand_where_it_would_vote_for_others(last, gro
         pytest.param(Ballot(4), LogPosition(4, 12), False, id="it votes"),
     ],
 )
-def test_when_it_asks_again(ballot, committed, waits):
+def test_target_is_refreshed_only_after_commit_in_the_target_term(ballot, committed, waits):
     assert waits_for_an_index(ballot, committed) is waits
 
 
@@ -176,7 +176,7 @@ def test_when_it_asks_again(ballot, committed, waits):
         pytest.param(Standing(4, None), 40, id="it cannot say"),
     ],
 )
-def test_it_waits_for_no_more_than_its_leader_has(leader, target):
+def test_catch_up_target_is_bounded_by_leaders_last_index(leader, target):
     assert bounded_by_leader(Newborn(4, 40), LogPosition(4, 12), leader) == Newborn(4, target)
 
 
@@ -198,13 +198,13 @@ NEW = Ballot(3, "s2")
         "one that does not know its commit index",
     ],
 )
-def test_who_comes_empty_has_to_hold_what_its_leader_had_committed(leader, commit, prev, expected):
+def test_pristine_server_targets_leaders_commit_index(leader, commit, prev, expected):
     ballot = ballot_on_refusal(NEW, True, leader, commit, prev)
 
     assert ballot == replace(NEW, newborn=expected)
 
 
-def test_a_later_refusal_raises_what_it_has_to_hold_and_never_lowers_it():
+def test_later_rejection_never_lowers_catch_up_target():
     once = ballot_on_refusal(NEW, True, 3, 40, LogPosition(3, 60))
 
     assert ballot_on_refusal(once, False, 4, 30, LogPosition(3, 50)).newborn == Newborn(
@@ -213,14 +213,14 @@ def test_a_later_refusal_raises_what_it_has_to_hold_and_never_lowers_it():
     assert ballot_on_refusal(once, False, 3, 20, LogPosition(2, 20)) == once
 
 
-def test_a_server_that_lags_or_was_wiped_is_none_that_has_just_come():
+def test_rejection_does_not_change_target_of_lagging_or_wiped_server():
     wiped = Ballot(3, "s2", Newborn(3, 9))
 
     assert ballot_on_refusal(NEW, False, 5, 40, LogPosition(4, 60)) == NEW
     assert ballot_on_refusal(wiped, True, 5, 40, LogPosition(4, 60)) == wiped
 
 
-def test_who_has_joined_votes_for_those_whose_logs_reach_as_far():
+def test_joining_server_votes_only_for_candidates_that_reach_its_target():
     ballot = Ballot(4, None, Newborn(3, 40, LogPosition(2, 60)))
     nobody_known = Configuration()
 

@@ -1,4 +1,4 @@
-"""The running checksum: the same for one log however it came, another one for another log, and found anywhere."""
+"""Tests for the running log checksum: it ignores batching, detects divergence and is available at any index."""
 
 import itertools
 import random
@@ -22,7 +22,7 @@ TERMS = "1" * 50 + "2" * 90 + "3" * 60 + "4" * 120
 
 
 def written(logs, sizes=(1,)):
-    """A log that got ``logs`` in batches of these sizes, over and over."""
+    """Return a log to which ``logs`` were appended in batches, cycling through ``sizes``."""
     log, at, turn = NodeLog(InmemStore()), 0, 0
     while at < len(logs):
         size = sizes[turn % len(sizes)]
@@ -32,13 +32,13 @@ def written(logs, sizes=(1,)):
 
 
 def differ(ours, theirs):
-    """What ``ours`` says to a request that names the lineage of ``theirs``, whole and at its end."""
+    """Return the contradiction, if any, between ``ours`` and the checkpoints at the end of ``theirs``."""
     lineage = decode_lineage(theirs.checksum.lineage(theirs.last))
     return contradiction(ours.checksum.since, lambda mark: ours.mark_at(mark.entry), lineage)
 
 
 @pytest.mark.parametrize("sizes", [(1,), (2, 3), (64,), (100, 1, 7)])
-def test_one_log_has_one_checksum_in_whichever_batches_it_came(sizes):
+def test_checksum_is_independent_of_batch_sizes(sizes):
     logs = entries(TERMS)
     log, expected = written(logs, sizes), 0
 
@@ -55,7 +55,7 @@ def changed(log, **changes):
 
 
 @pytest.mark.parametrize("change", [{"data": b"x"}, {"extensions": b"x"}, {"type": LogType.BARRIER}])
-def test_whatever_an_entry_means_counts_and_its_time_does_not(change):
+def test_checksum_covers_entry_content_but_not_timestamp(change):
     logs = entries("1123")
     other = [*logs[:2], changed(logs[2], **change), logs[3]]
     later = [Log(log.index, log.term, log.type, log.data, log.extensions, 1_700_000_000) for log in logs]
@@ -64,22 +64,22 @@ def test_whatever_an_entry_means_counts_and_its_time_does_not(change):
     assert differ(written(logs), written(later)) is None
 
 
-def test_what_moves_from_one_entry_to_the_next_is_seen():
+def test_checksum_covers_entry_boundaries():
     def pair(one, two):
         return written([Log(1, 1, LogType.COMMAND, one), Log(2, 1, LogType.COMMAND, two)])
 
     assert differ(pair(b"ab", b"c"), pair(b"a", b"bc"))
 
 
-def test_figure_7_is_no_other_log():
-    """Whatever followers of one cluster may hold, nobody takes them for strangers."""
+def test_figure_7_logs_are_not_reported_as_diverged():
+    """No log that a follower of the same cluster can hold is treated as foreign."""
     drawn = ["1114455666", "111445566", "1114", "11144556666", "111445566677", "1114444", "11122233333"]
     logs = [written(entries(each)) for each in drawn]
 
     assert not any(differ(one, other) for one in logs for other in logs)
 
 
-def test_first_members_are_the_same_in_any_order_and_by_any_address():
+def test_checksum_of_initial_configuration_ignores_order_and_addresses():
     def first(*servers):
         return written([Log(1, 1, LogType.CONFIGURATION, encode_configuration(Configuration(servers)))])
 
@@ -89,7 +89,7 @@ def test_first_members_are_the_same_in_any_order_and_by_any_address():
     assert differ(one, first(Server("n1", "localhost:1"), Server("n3", "b:1")))
 
 
-def test_a_suffix_that_is_replaced_leaves_nothing_behind():
+def test_replaced_suffix_does_not_affect_checksum():
     log = written(entries("11122"), (2,))
 
     log.replace_suffix(entries("333", 3))
@@ -98,7 +98,7 @@ def test_a_suffix_that_is_replaced_leaves_nothing_behind():
     assert differ(log, written(entries("11333444"))) is None
 
 
-def test_it_is_the_same_after_a_restart_with_and_without_a_snapshot():
+def test_checksum_survives_restart_with_and_without_snapshot():
     logs, store = entries(TERMS), InmemStore()
     store.store_logs(logs)
     before = NodeLog(store)
@@ -114,8 +114,8 @@ def test_it_is_the_same_after_a_restart_with_and_without_a_snapshot():
     assert after.checksum.since == 0
 
 
-def test_an_index_in_another_history_is_told_apart():
-    """A member that had lost the last entries went on in a new term, and came past them."""
+def test_same_index_in_different_history_is_distinguished():
+    """A member that lost its last entries continued in a new term and passed their indexes."""
     logs = entries("11122222")
     known = written(logs)
     anew = written([*logs[:6], *entries("11122233333")[6:]])
@@ -133,7 +133,7 @@ def test_an_index_in_another_history_is_told_apart():
     assert known.checksum.history_at(7) == known.checksum.history_at(6) == known.checksum.at(4)
 
 
-def test_a_log_of_an_older_version_begins_to_count_where_it_can_and_accuses_nobody():
+def test_log_from_older_version_starts_checksum_at_snapshot_without_divergence():
     logs, store = entries(TERMS), InmemStore()
     store.store_logs(logs)
     whole = NodeLog(store)
@@ -147,7 +147,7 @@ def test_a_log_of_an_older_version_begins_to_count_where_it_can_and_accuses_nobo
     assert old.checksum.since == 0 and old.checksum.at(320) == whole.checksum.at(320)
 
 
-def test_values_are_found_again_however_long_the_log_is():
+def test_checksums_in_long_log_are_found_with_bounded_memory():
     rng, log, values = random.Random(1), NodeLog(InmemStore()), {}
     while log.last.index < 20_000:
         first = log.last.index + 1
@@ -159,7 +159,7 @@ def test_values_are_found_again_however_long_the_log_is():
 
 
 @pytest.mark.parametrize("first", [900, 2000])
-def test_a_log_knows_what_it_stands_for_wherever_it_was_cut_off(first, monkeypatch):
+def test_checksums_remain_available_after_compaction(first, monkeypatch):
     monkeypatch.setattr(NodeLog, "limits", Limits(recent_entries=16))
     logs = entries("1" * 3000)
     log = written(logs[: first + 10])
@@ -174,18 +174,18 @@ def test_a_log_knows_what_it_stands_for_wherever_it_was_cut_off(first, monkeypat
 
 
 @pytest.mark.parametrize("data", [b"", b"1234567", b"12345678" + b"x" * 19])
-def test_what_is_no_lineage_says_nothing(data):
+def test_malformed_checksum_data_is_ignored(data):
     assert decode_lineage(data) is None
     assert contradiction(0, lambda mark: Mark(1, 1, 1), decode_lineage(data)) is None
 
 
-def test_an_empty_log_has_nothing_to_say():
+def test_empty_log_has_no_checksum_and_never_diverges():
     log = NodeLog(InmemStore())
 
     assert log.checksum.name(START_OF_LOG) == b"" and differ(log, written(entries("12"))) is None
 
 
-def test_a_long_log_is_not_read_from_its_beginning_at_every_start(monkeypatch):
+def test_restart_reads_log_only_from_last_saved_checksum(monkeypatch):
     monkeypatch.setattr("pyraft.core.state.node_log.REMEMBER_EVERY", 100)
     monkeypatch.setattr("pyraft.core.state.node_state.REMEMBER_EVERY", 100)
     logs, store = entries(TERMS), InmemStore()
@@ -206,14 +206,14 @@ def test_a_long_log_is_not_read_from_its_beginning_at_every_start(monkeypatch):
 
 
 @pytest.mark.parametrize("index", [5, 6, 7])
-def test_a_replicator_gets_the_value_that_it_asked_for_while_the_leader_appends(index):
+def test_replicator_reads_correct_checksum_while_leader_appends(index):
     logs = entries("1" * 40)
     checksum = RunningChecksum(lambda first, last, size: logs[first - 1 : last])
     for log in logs[:7]:
         checksum.append([log], 1)
 
     class Appended(list):
-        """Grows whenever it was looked at, as if the main thread had the interpreter just then."""
+        """A list that grows after each read, simulating a thread switch to the main thread."""
 
         def __getitem__(self, place):
             found = super().__getitem__(place)
@@ -226,8 +226,10 @@ def test_a_replicator_gets_the_value_that_it_asked_for_while_the_leader_appends(
     assert checksum.at(index) == add_to_checksum(0, logs[:index])
 
 
-def test_the_first_requests_after_a_start_need_no_more_than_a_piece_of_the_log(monkeypatch):
-    """Each compares somewhere in the middle; had it to read all up to there, it would time out on a busy machine."""
+def test_checksum_lookup_after_restart_reads_bounded_part_of_log(monkeypatch):
+    """Each request compares an index in the middle. Reading the entire prefix would time out on a busy
+    machine.
+    """
     store, count = InmemStore(), 5000
     NodeLog(store).replace_suffix(entries("1" * count))
     log = NodeLog(store)
@@ -243,7 +245,9 @@ def test_the_first_requests_after_a_start_need_no_more_than_a_piece_of_the_log(m
 
 
 def at_line(number, work, meanwhile):
-    """Run ``work``, and ``meanwhile`` before its line of that number; whether it had so many."""
+    """Run ``work``, call ``meanwhile`` before its ``number``-th line, and return whether that line was
+    reached.
+    """
     lines = itertools.count()
 
     def trace(frame, event, argument):
@@ -262,8 +266,8 @@ def at_line(number, work, meanwhile):
 
 @pytest.mark.skipif(is_compiled(), reason="compiled code does not say when a line begins")
 @pytest.mark.parametrize("held", ["snapshot", "main"])
-def test_a_snapshot_has_one_count_or_none_while_the_leaders_is_taken_over(held):
-    """Where the one begins with the values of the other, the next start takes its own cluster for another."""
+def test_snapshot_never_mixes_own_and_adopted_checksums(held):
+    """After a mix of the two, the server would treat its own cluster as foreign on the next start."""
     logs = entries("1" * 40)
     end, theirs = LogPosition(1, 40), written(logs).checksum
 

@@ -1,4 +1,4 @@
-"""A cluster was copied and both went on: what shows it, and what an old leader's requests do not show."""
+"""Tests for detecting a diverged copy of the cluster without mistaking a stale leader for one."""
 
 from dataclasses import replace
 
@@ -22,7 +22,7 @@ def follower(drawn, committed, snapshot=None, **options):
 
 
 @pytest.mark.parametrize("snapshot", [None, LogPosition(3, 6)], ids=["no snapshot", "a snapshot over it"])
-def test_a_leader_that_has_another_term_where_we_have_committed_is_told_that_its_log_is_not_ours(snapshot):
+def test_leader_conflicting_with_committed_entry_is_rejected_as_foreign(snapshot):
     node = follower("112233", 6, snapshot, term=3)
 
     for request in (append_request(4, (4, 4)), append_request(4, (2, 1), entries("44", first=3))):
@@ -33,7 +33,7 @@ def test_a_leader_that_has_another_term_where_we_have_committed_is_told_that_its
     assert terms(node.state.log) == "112233"
 
 
-def test_refused_requests_make_room_for_others():
+def test_rejected_request_releases_inbox_capacity():
     node, answers = follower("112233", 6, term=3), []
     assert node.has_room_for_rpc(10, limit=10)
     node.inbox.put(IncomingRpc(append_request(4, (4, 4)), answers.append, size_bytes=10))
@@ -43,7 +43,7 @@ def test_refused_requests_make_room_for_others():
     assert node.has_room_for_rpc(10, limit=10)
 
 
-def test_requests_of_a_leader_that_is_deposed_and_entries_that_nobody_committed_show_nothing():
+def test_stale_leader_and_uncommitted_conflicts_are_not_foreign():
     node = follower("112233", 2, term=5)
 
     assert node.foreign_logs.answer(append_request(5, (2, 1), entries("44", first=3))) is None
@@ -52,19 +52,20 @@ def test_requests_of_a_leader_that_is_deposed_and_entries_that_nobody_committed_
 
 
 @pytest.mark.parametrize(("term", "is_right"), [(2, True), (3, False)])
-def test_nobody_is_elected_without_what_is_committed_however_long_its_log_is(term, is_right):
+def test_candidate_conflicting_with_committed_entry_gets_no_vote(term, is_right):
     node = follower("1122", 4, term=2)
-    lineage = encode_lineage(Lineage(7, (Mark(3, term, 0),)))  # counted from elsewhere: the terms speak
+    # Different checksum base, so only terms are compared.
+    lineage = encode_lineage(Lineage(7, (Mark(3, term, 0),)))
 
     for ask, request in (
         (on_request_pre_vote, pre_vote_request(8, last=(9, 4))),
         (on_request_vote, vote_request(8, last=(9, 4))),
     ):
         assert ask(node, replace(request, lineage=lineage)).granted is is_right
-    assert node.state.ballot.term == 8  # or a deposed leader could never come back
+    assert node.state.ballot.term == 8  # otherwise a former leader could never rejoin
 
 
-def test_where_terms_begin_is_remembered_and_the_oldest_is_forgotten():
+def test_checkpoints_keep_only_the_most_recent_term_starts():
     drawn = "1" * 50 + "2" * 21 + "3"
     assert [mark.entry for mark in node_log(drawn).checksum.marks] == [1, 2, 4, 8, 16, 32, 51, 64, 72]
 

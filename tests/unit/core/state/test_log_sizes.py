@@ -1,4 +1,4 @@
-"""How many bytes a log has, and where."""
+"""Tests for tracking the byte size of log suffixes."""
 
 import pytest
 
@@ -10,7 +10,7 @@ KB = 1000
 
 
 def grown(last, *sizes):
-    """A log that had ``last`` entries and got one of each size."""
+    """Return sizes for a log of ``last`` entries followed by one entry of each given size."""
     log = LogSizes(last)
     for number, size in enumerate(sizes, last + 1):
         grow(log, number, size)
@@ -22,27 +22,27 @@ def grow(log, index, size):
     log.grow([entry], size)
 
 
-def test_it_knows_what_stands_behind_an_entry():
+def test_bytes_after_an_index_are_counted():
     log = grown(0, *[100 * KB] * 10)
 
     assert [log.behind(index) for index in (0, 3, 10)] == [1000 * KB, 700 * KB, 0]
 
 
-def test_it_knows_where_the_newest_bytes_begin():
+def test_start_of_suffix_with_given_size_is_found():
     log = grown(0, *[100 * KB] * 10)
 
     assert [log.begins(size * KB) for size in (0, 1, 100, 350, 1000)] == [11, 10, 10, 7, 1]
-    assert log.begins(1001 * KB) == log.begins(10**12) == 0  # there is not so much
+    assert log.begins(1001 * KB) == log.begins(10**12) == 0  # the log is smaller than that
 
 
-def test_it_knows_where_they_begin_in_one_batch_of_large_ones():
+def test_start_of_suffix_is_found_within_batch_of_large_entries():
     log = LogSizes(0)
     log.grow([Log(index, 1, encoded=bytes(100 * KB)) for index in range(1, 11)], 1000 * KB)
 
     assert log.begins(200 * KB) == 9
 
 
-def test_many_small_entries_are_known_to_64_kib():
+def test_small_entries_are_tracked_to_within_64_kib():
     log = grown(0, *[100] * 10_000)
 
     assert 500_000 - 66_000 <= log.behind(5000) <= 500_000
@@ -50,7 +50,7 @@ def test_many_small_entries_are_known_to_64_kib():
     assert 5000 - 660 < log.begins(500_000) <= 5001
 
 
-def test_what_was_cut_off_counts_no_more_for_what_stands_before_it():
+def test_truncated_entries_are_no_longer_counted():
     log = grown(0, *[100 * KB] * 10)
 
     log.cut(6)
@@ -62,7 +62,7 @@ def test_what_was_cut_off_counts_no_more_for_what_stands_before_it():
     assert log.behind(0) == 0
 
 
-def test_what_was_there_at_the_start_is_read_from_its_end_and_no_further_than_needed():
+def test_existing_log_is_read_backward_only_as_far_as_needed():
     stored = [Log(index, 1, data=bytes(10 * KB)) for index in range(1, 101)]
     read = []
 
@@ -80,7 +80,7 @@ def test_what_was_there_at_the_start_is_read_from_its_end_and_no_further_than_ne
     assert log.begins(10**12) == 0
 
 
-def test_a_log_whose_past_cannot_be_read_is_not_cut_for_it():
+def test_read_failure_does_not_trigger_compaction():
     def fails(*_):
         raise StorageError("damaged")
 

@@ -1,4 +1,4 @@
-"""NodeLog: staged, recent and stored entries look like one log to every reader."""
+"""Tests that NodeLog presents staged, cached and stored entries as a single log."""
 
 import pytest
 
@@ -16,12 +16,12 @@ ALL = 1_000_000
 
 
 def few_in_memory(monkeypatch, **limits):
-    """Small neighbouring writes may be kept as one; here they are not."""
+    """Set the cache limits and disable merging of small adjacent writes."""
     monkeypatch.setattr(NodeLog, "limits", Limits(chunk_entries=0, **limits))
 
 
 class CountingStore(InmemStore):
-    """Counts reads; fails on request."""
+    """A log store that counts reads and raises ``error`` when it is set."""
 
     def __init__(self):
         super().__init__()
@@ -52,7 +52,7 @@ class CountingStore(InmemStore):
 
 
 def appended(*drawings, store=None):
-    """A log to which each drawing was appended in one write."""
+    """Return a log built with one write per string of terms."""
     log = NodeLog(InmemStore() if store is None else store)
     for drawn in drawings:
         log.stage(entries(drawn, first=log.last.index + 1))
@@ -63,7 +63,7 @@ def appended(*drawings, store=None):
 # -- opening --
 
 
-def test_an_empty_store_is_an_empty_log():
+def test_empty_store_gives_empty_log():
     log = node_log("")
 
     assert (log.first_index, log.last) == (0, LogPosition(0, 0))
@@ -73,14 +73,14 @@ def test_an_empty_store_is_an_empty_log():
         log.read(1, 1, ALL)
 
 
-def test_a_store_tells_where_its_log_begins_and_ends():
+def test_first_and_last_index_are_loaded_from_store():
     log = node_log("1123")
 
     assert (log.first_index, log.last) == (1, LogPosition(3, 4))
 
 
 @pytest.mark.parametrize(("first", "last"), [(0, 3), (5, 4)])
-def test_ends_that_contradict_each_other_are_a_damaged_store(first, last):
+def test_inconsistent_first_and_last_index_are_corruption(first, last):
     store = stored("111")
     store.first_index = lambda: first
     store.last_index = lambda: last
@@ -111,12 +111,12 @@ def test_written_entries_are_in_the_store():
     assert terms(NodeLog(log._store)) == "122"
 
 
-def test_the_first_write_to_an_empty_log_sets_its_beginning():
+def test_first_write_to_empty_log_sets_first_index():
     assert appended("1").first_index == 1
 
 
 @pytest.mark.parametrize("error", [OSError("disk"), RuntimeError("bug")])
-def test_a_write_that_fails_is_a_storage_error_with_its_cause(error):
+def test_failed_write_raises_storage_error_with_cause(error):
     store = CountingStore()
     log = NodeLog(store)
     log.stage(entries("1"))
@@ -128,7 +128,7 @@ def test_a_write_that_fails_is_a_storage_error_with_its_cause(error):
     assert raised.value.__cause__ is error
 
 
-def test_a_storage_error_of_the_store_itself_is_passed_on():
+def test_storage_error_from_store_is_not_wrapped():
     store = CountingStore()
     log = NodeLog(store)
     store.error = CorruptStoreError("bad page")
@@ -142,7 +142,7 @@ def test_a_storage_error_of_the_store_itself_is_passed_on():
 
 @pytest.mark.parametrize("in_memory", [True, False], ids=["in memory", "only in the store"])
 @pytest.mark.parametrize("first", [1, 2, 3, 4, 5])
-def test_replacing_a_suffix_drops_what_stood_from_there_on(first, in_memory):
+def test_replacing_suffix_drops_all_later_entries(first, in_memory):
     log = appended("11", "22") if in_memory else node_log("1122")
 
     log.replace_suffix(entries("3", first=first))
@@ -152,7 +152,7 @@ def test_replacing_a_suffix_drops_what_stood_from_there_on(first, in_memory):
     assert indexes(log.read(1, 9, ALL))[0] == 1
 
 
-def test_a_replaced_entry_is_read_as_what_replaced_it():
+def test_read_returns_replacement_entries():
     log = appended("111")
 
     log.replace_suffix(entries("22", first=2))
@@ -161,7 +161,7 @@ def test_a_replaced_entry_is_read_as_what_replaced_it():
     assert log.recent(1, 3) == [*entries("1"), *entries("22", first=2)]
 
 
-def test_a_reader_is_undisturbed_while_the_writer_truncates():
+def test_truncation_does_not_affect_existing_reader_view():
     # The writer replaces the suffix after the reader has taken its view.
     log = appended("111")
     before = log._recent
@@ -200,14 +200,14 @@ def test_readers_never_see_a_mix_of_two_terms_in_one_read():
 
 
 @replaces_a_part
-def test_the_oldest_written_entries_leave_memory_and_are_read_from_the_store(monkeypatch):
+def test_oldest_entries_are_evicted_and_read_from_store(monkeypatch):
     few_in_memory(monkeypatch, recent_entries=4)
     store = CountingStore()
     log = appended("11", "11", "11", store=store)
 
     assert log.recent(3, 6) is not None
     assert log.recent(2, 6) is None
-    assert indexes(log.read(1, 6, ALL)) == [1, 2]  # up to where memory begins
+    assert indexes(log.read(1, 6, ALL)) == [1, 2]  # stops at the first cached entry
     assert store.reads == 1
     assert indexes(log.read(3, 6, ALL)) == [3, 4, 5, 6]
     assert store.reads == 1
@@ -215,7 +215,7 @@ def test_the_oldest_written_entries_leave_memory_and_are_read_from_the_store(mon
 
 
 @replaces_a_part
-def test_the_bound_is_in_bytes_too(monkeypatch):
+def test_cache_is_also_limited_in_bytes(monkeypatch):
     few_in_memory(monkeypatch, recent_bytes=1)
     log = appended("11", "11")
 
@@ -223,14 +223,14 @@ def test_the_bound_is_in_bytes_too(monkeypatch):
     assert log.recent(2, 3) is None
 
 
-def test_entries_that_come_one_by_one_share_a_few_chunks():
+def test_single_appends_are_merged_into_few_chunks():
     log = appended(*["1"] * 1000)
 
-    assert len(log._recent) <= 1000 / 128 + 1  # it is copied at every append
+    assert len(log._recent) <= 1000 / 128 + 1  # the tuple is copied on every append
     assert indexes(log.recent(1, 1000)) == list(range(1, 1001))
 
 
-def test_a_staged_entry_never_leaves_memory_before_it_is_written(monkeypatch):
+def test_staged_entry_is_not_evicted_before_it_is_written(monkeypatch):
     few_in_memory(monkeypatch, recent_entries=1)
     log = appended("11")
 
@@ -240,7 +240,7 @@ def test_a_staged_entry_never_leaves_memory_before_it_is_written(monkeypatch):
     assert log.recent(1, 4) is not None
 
 
-def test_recent_gives_all_or_nothing():
+def test_recent_returns_full_range_or_none():
     log = node_log("111")
     log.stage(entries("11", first=4))
     log.write_staged()
@@ -253,7 +253,7 @@ def test_recent_gives_all_or_nothing():
 # -- reading --
 
 
-def test_a_read_is_bounded_in_bytes_but_gives_at_least_one():
+def test_read_is_limited_in_bytes_but_returns_at_least_one_entry():
     log = appended("111", "11")
     one = len(entries("1")[0].encoded)
 
@@ -274,17 +274,17 @@ def test_every_range_can_be_read_across_the_batches_in_memory(first, last):
         assert indexes(log.recent(first, last)) == expected
 
 
-def test_a_read_beyond_the_end_gives_what_there_is():
+def test_read_past_end_returns_available_entries():
     assert indexes(appended("11").read(2, 9, ALL)) == [2]
 
 
-def test_a_read_that_begins_beyond_the_end_is_refused():
+def test_read_starting_past_end_raises_not_found():
     with pytest.raises(LogNotFoundError):
         appended("11").read(3, 9, ALL)
 
 
 @pytest.mark.parametrize("read", [lambda log: log.term_at(1), lambda log: log.read(1, 2, ALL)])
-def test_a_read_that_fails_is_a_storage_error(read):
+def test_failed_read_raises_storage_error(read):
     store = CountingStore()
     store.store_logs(entries("111"))
     log = NodeLog(store)
@@ -294,7 +294,7 @@ def test_a_read_that_fails_is_a_storage_error(read):
         read(log)
 
 
-def test_the_term_of_an_entry_that_vanished_is_unknown():
+def test_term_of_deleted_entry_is_unknown():
     log = node_log("111")
     log._store.delete_range(1, 2)
 
@@ -302,11 +302,11 @@ def test_the_term_of_an_entry_that_vanished_is_unknown():
     assert log.term_at(3) == 1
 
 
-def test_who_looks_while_old_entries_are_counted_for_the_last_time_sees_them_gone(monkeypatch):
-    """That can take a while after a start, and the snapshot that covers them shows already."""
+def test_first_index_advances_before_compacted_entries_are_checksummed(monkeypatch):
+    """Checksumming can be slow after a restart, and the covering snapshot is already visible."""
     store = CountingStore()
     appended("111111", store=store)
-    log, seen = NodeLog(store), []  # after a restart nothing has been counted but the whole
+    log, seen = NodeLog(store), []  # after a restart only the final checksum is known
     get_logs = store.get_logs
     monkeypatch.setattr(store, "get_logs", lambda *args: seen.append(log.first_index) or get_logs(*args))
     log.snapshot = LogPosition(1, 6)

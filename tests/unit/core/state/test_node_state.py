@@ -1,4 +1,4 @@
-"""NodeState: what is durable is saved before memory changes, and nothing goes back."""
+"""Tests that NodeState persists state before updating memory and never regresses."""
 
 import pytest
 from hypothesis import given
@@ -28,16 +28,16 @@ def with_record(record):
 
 
 @given(ballots)
-def test_a_ballot_that_was_stored_is_read_back(ballot):
+def test_hard_state_round_trips(ballot):
     assert load_ballot(with_record(encode_ballot(ballot))) == ballot
 
 
-def test_a_store_without_a_ballot_is_one_of_term_0():
+def test_store_without_hard_state_starts_at_term_0():
     assert load_ballot(InmemStore()) == Ballot()
 
 
 @given(st.binary(max_size=40) | st.binary(max_size=60).map(lambda rest: b"\x02" + rest))
-def test_a_damaged_record_is_read_or_refused_as_corrupt(record):
+def test_corrupt_record_is_decoded_or_raises_corrupt_store_error(record):
     try:
         load_ballot(with_record(record))
     except CorruptStoreError:
@@ -45,12 +45,12 @@ def test_a_damaged_record_is_read_or_refused_as_corrupt(record):
 
 
 @pytest.mark.parametrize("rest", [encode_ballot(Ballot(7, "s2"))[1:], b"", b"\xff" * 40], ids=len)
-def test_a_record_of_a_version_from_the_future_is_refused_whatever_it_looks_like(rest):
+def test_record_with_future_version_is_rejected_regardless_of_content(rest):
     with pytest.raises(CorruptStoreError, match="version 5.* supports versions 1 to 4"):
         load_ballot(with_record(b"\x05" + rest))
 
 
-def test_a_record_that_cannot_be_read_is_a_storage_error():
+def test_unreadable_record_raises_storage_error():
     store = InmemStore()
     store.get = lambda key: 1 / 0
 
@@ -61,7 +61,7 @@ def test_a_record_that_cannot_be_read_is_a_storage_error():
 # -- saving --
 
 
-def test_a_ballot_is_durable_before_it_is_current():
+def test_hard_state_is_durable_before_it_takes_effect():
     store = FailingStore()
     state = NodeState("s1", store, store)
     seen = []
@@ -74,7 +74,7 @@ def test_a_ballot_is_durable_before_it_is_current():
     assert state.ballot == load_ballot(store) == Ballot(2, "s2")
 
 
-def test_a_ballot_that_cannot_be_stored_is_not_current():
+def test_hard_state_is_unchanged_when_save_fails():
     store = FailingStore()
     state = NodeState("s1", store, store)
     store.error = OSError("disk")
@@ -85,7 +85,7 @@ def test_a_ballot_that_cannot_be_stored_is_not_current():
     assert state.ballot == Ballot()
 
 
-def test_saving_what_is_current_writes_nothing():
+def test_saving_unchanged_hard_state_writes_nothing():
     store = FailingStore()
     state = NodeState("s1", store, store)
     state.save_ballot(Ballot(2))
@@ -97,7 +97,7 @@ def test_saving_what_is_current_writes_nothing():
     assert store.writes == []
 
 
-def test_a_vote_within_a_term_keeps_the_leader_and_a_new_term_forgets_it():
+def test_vote_keeps_known_leader_and_new_term_clears_it():
     store = InmemStore()
     state = NodeState("s1", store, store)
     state.adopt_term(2)
@@ -120,7 +120,7 @@ def configuration_entry(index, *names):
 @pytest.mark.parametrize(
     "has_an_index", [True, False], ids=["a store that knows where", "one that is searched"]
 )
-def test_after_a_restart_the_newest_configuration_is_in_force_and_the_one_before_is_committed(has_an_index):
+def test_restart_loads_latest_configuration_and_treats_previous_as_committed(has_an_index):
     store = InmemStore()
     store.store_logs([configuration_entry(1, "s1"), Log(2, 1), configuration_entry(3, "s1", "s2"), Log(4, 1)])
     if not has_an_index:
@@ -133,7 +133,7 @@ def test_after_a_restart_the_newest_configuration_is_in_force_and_the_one_before
     assert state.configurations.committed == voters("s1")
 
 
-def test_a_configuration_entry_that_cannot_be_read_is_a_corrupt_store():
+def test_undecodable_configuration_entry_raises_corrupt_store_error():
     store = InmemStore()
     store.store_logs([Log(1, 1, LogType.CONFIGURATION, b"\xff garbage")])
 
@@ -151,7 +151,7 @@ def test_committing_a_configuration_entry_commits_the_configuration():
     assert state.configurations.committed == voters("s1", "s2")
 
 
-def test_whether_a_server_votes_follows_the_configuration_in_force():
+def test_voter_status_follows_latest_configuration():
     store = InmemStore()
     state = NodeState("s1", store, store)
     assert not state.is_voter

@@ -1,4 +1,4 @@
-"""The queue of commands: bounded by count and by bytes, and whoever waits for room is told the end."""
+"""Tests for the proposal queue: count and byte limits, blocking when full, and closing."""
 
 import asyncio
 from functools import partial
@@ -40,14 +40,14 @@ def full(max_count=3):
 
 
 def waiting_for_room(proposals, timeout=None):
-    """A thread that puts one more; returned once it waits."""
+    """Start a thread that puts one more command, and return once it is blocked."""
     before = len(proposals._waiting)
     joined = in_thread(lambda: proposals.put(command(b"late"), timeout))
     eventually(lambda: len(proposals._waiting) > before, "it waits for room")
     return joined
 
 
-def test_commands_come_out_in_the_order_in_which_they_went_in():
+def test_commands_are_taken_in_fifo_order():
     proposals = queue()
     for data in (b"a", b"b", b"c"):
         proposals.put(command(data))
@@ -56,7 +56,7 @@ def test_commands_come_out_in_the_order_in_which_they_went_in():
     assert (len(proposals), proposals.waiting_bytes) == (0, 0)
 
 
-def test_a_put_pokes_the_main_thread_once_until_it_looks():
+def test_puts_notify_main_thread_only_once():
     proposals = queue()
     proposals.put(command())
     proposals.put(command())
@@ -65,12 +65,12 @@ def test_a_put_pokes_the_main_thread_once_until_it_looks():
     assert proposals.channel._inbox.take(0) is None
 
 
-def test_no_more_than_max_count_wait():
+def test_queue_is_limited_by_max_count():
     with pytest.raises(EnqueueTimeoutError):
         full(3).put(command(), timeout=0)
 
 
-def test_no_more_than_max_bytes_wait():
+def test_queue_is_limited_by_max_bytes():
     proposals = queue(max_count=100, max_bytes=2 * OVERHEAD + 10)
     proposals.put(command(b"12345"))
     proposals.put(command(b"12345"))
@@ -79,7 +79,7 @@ def test_no_more_than_max_bytes_wait():
         proposals.put(command(b""), timeout=0)
 
 
-def test_an_empty_queue_takes_a_command_of_any_size():
+def test_empty_queue_accepts_command_of_any_size():
     proposals = queue(max_bytes=10)
 
     proposals.put(command(b"x" * 1000), timeout=0)
@@ -87,7 +87,7 @@ def test_an_empty_queue_takes_a_command_of_any_size():
     assert len(proposals) == 1
 
 
-def test_a_refused_command_is_not_in_the_queue():
+def test_rejected_command_is_not_queued():
     proposals = full(3)
 
     with pytest.raises(EnqueueTimeoutError):
@@ -97,7 +97,7 @@ def test_a_refused_command_is_not_in_the_queue():
 
 
 @pytest.mark.parametrize(("max_count", "taken"), [(1, 1), (2, 2), (5, 5), (100, 5)])
-def test_take_gives_at_most_max_count(max_count, taken):
+def test_take_returns_at_most_max_count(max_count, taken):
     proposals = queue(max_count=10)
     for _ in range(5):
         proposals.put(command())
@@ -107,7 +107,7 @@ def test_take_gives_at_most_max_count(max_count, taken):
     assert proposals.waiting_bytes == (5 - taken) * (OVERHEAD + 1)
 
 
-def test_take_gives_no_more_once_past_max_bytes_but_at_least_one():
+def test_take_stops_at_max_bytes_but_returns_at_least_one():
     proposals = queue(max_count=10)
     for _ in range(3):
         proposals.put(command(b"x" * 100))
@@ -116,11 +116,11 @@ def test_take_gives_no_more_once_past_max_bytes_but_at_least_one():
     assert len(proposals.take(10, 2 * (OVERHEAD + 100))) == 2
 
 
-def test_taking_from_an_empty_queue_gives_nothing():
+def test_take_from_empty_queue_returns_nothing():
     assert queue().take(10, 10) == []
 
 
-def test_the_longest_wait_is_that_of_the_oldest_that_was_taken(monkeypatch):
+def test_longest_wait_is_measured_from_oldest_sampled_command_taken(monkeypatch):
     proposals = queue(max_count=1000, max_bytes=1 << 20)
     instant = 0.0
     monkeypatch.setattr(proposals, "_runtime", SimpleNamespace(measured=lambda: instant))
@@ -129,9 +129,9 @@ def test_the_longest_wait_is_that_of_the_oldest_that_was_taken(monkeypatch):
         proposals.put(command())
 
     instant = 1000.0
-    proposals.take(100, 1 << 20)  # the instants of 0 and 64 are known
+    proposals.take(100, 1 << 20)  # commands 0 and 64 have timestamps
     assert proposals.longest_wait() == 1000.0
-    proposals.take(10, 1 << 20)  # of 100 to 109
+    proposals.take(10, 1 << 20)  # commands 100 to 109 have none
     assert proposals.longest_wait() is None
     proposals.take(1000, 1 << 20)
     assert proposals.longest_wait() == 1000.0 - 128
@@ -139,7 +139,7 @@ def test_the_longest_wait_is_that_of_the_oldest_that_was_taken(monkeypatch):
     assert proposals.longest_wait() is None
 
 
-def test_whoever_waits_for_room_gets_in_when_some_is_made():
+def test_blocked_put_completes_when_space_is_freed():
     proposals = full(3)
     joined = waiting_for_room(proposals)
 
@@ -149,9 +149,9 @@ def test_whoever_waits_for_room_gets_in_when_some_is_made():
     assert [data for _, data, _, _ in proposals.take(10, 10_000)] == [b"x", b"x", b"late"]
 
 
-def test_only_the_first_that_waits_for_room_insists_until_there_was_some():
+def test_only_first_blocked_put_forces_a_notification():
     proposals = full()
-    assert proposals.channel._inbox.take(0) == ProposalsWaiting()  # and its consumer leaves the mark set
+    assert proposals.channel._inbox.take(0) == ProposalsWaiting()  # the consumer leaves the flag set
     joined = [waiting_for_room(proposals) for _ in range(3)]
 
     proposals.close(refused)
@@ -161,7 +161,7 @@ def test_only_the_first_that_waits_for_room_insists_until_there_was_some():
     assert proposals.channel._inbox.take(0.5) is None
 
 
-def test_who_may_not_wait_for_room_asks_for_it_too_once_for_each_time_that_it_is_full():
+def test_nonblocking_put_forces_one_notification_each_time_queue_fills():
     proposals = full()
     assert proposals.channel._inbox.take(0.25) == ProposalsWaiting()
     for round in range(2):
@@ -175,7 +175,7 @@ def test_who_may_not_wait_for_room_asks_for_it_too_once_for_each_time_that_it_is
             proposals.put(command())
 
 
-def test_every_waiter_gets_in_in_the_end():
+def test_every_blocked_put_eventually_completes():
     proposals = full(1)
     waiters = [waiting_for_room(proposals) for _ in range(4)]
     taken = []
@@ -185,15 +185,15 @@ def test_every_waiter_gets_in_in_the_end():
     assert [joined() for joined in waiters] == [None] * 4
 
 
-def test_a_wait_for_room_ends_after_its_timeout():
+def test_blocked_put_times_out():
     proposals = full(3)
 
     with pytest.raises(EnqueueTimeoutError, match="stayed full for 0.001 s .3 commands"):
         proposals.put(command(), timeout=0.001)
 
 
-def test_waiters_that_gave_up_leave_nothing_behind():
-    # As long as nobody takes (the FSM is stuck, say), callers may come and go for hours.
+def test_timed_out_waiters_are_removed():
+    # While the queue is not drained (for example, the FSM is stuck), callers may time out for hours.
     proposals = full(3)
 
     for _ in range(50):
@@ -203,7 +203,7 @@ def test_waiters_that_gave_up_leave_nothing_behind():
     assert len(proposals._waiting) == 0
 
 
-def test_closing_returns_what_waited_and_refuses_the_rest():
+def test_close_returns_queued_commands_and_rejects_new_ones():
     proposals = full(3)
 
     left = proposals.close(refused)
@@ -214,7 +214,7 @@ def test_closing_returns_what_waited_and_refuses_the_rest():
         proposals.put(command())
 
 
-def test_closing_tells_whoever_waits_for_room():
+def test_close_fails_blocked_puts():
     proposals = full(3)
     waiters = [waiting_for_room(proposals) for _ in range(3)]
 
@@ -246,7 +246,7 @@ def test_no_command_is_both_returned_by_close_and_accepted_afterwards():
         assert sorted(data for _, data, *_ in taken) == sorted(accepted)
 
 
-def test_on_a_pyraft_thread_a_full_queue_is_refused_at_once():
+def test_put_to_full_queue_fails_immediately_on_pyraft_thread():
     proposals = full(3)
 
     error = on_pyraft_thread(lambda: proposals.put(command()))
@@ -255,7 +255,7 @@ def test_on_a_pyraft_thread_a_full_queue_is_refused_at_once():
     assert "cannot block here" in str(error)
 
 
-def test_where_a_loop_is_running_a_full_queue_is_refused_at_once():
+def test_put_to_full_queue_fails_immediately_in_event_loop():
     proposals = full(3)
 
     async def main():
@@ -265,7 +265,7 @@ def test_where_a_loop_is_running_a_full_queue_is_refused_at_once():
         asyncio.run(main())
 
 
-def test_on_a_pyraft_thread_a_queue_with_room_takes_the_command():
+def test_put_succeeds_on_pyraft_thread_when_queue_has_space():
     proposals = queue()
 
     assert on_pyraft_thread(lambda: proposals.put(command())) is None
