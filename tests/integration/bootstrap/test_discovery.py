@@ -1,7 +1,7 @@
-"""A server with an empty disk: its disk may be new, or it may have been wiped.
+"""Tests for discovery, which a server runs when it starts with an empty disk.
 
-If it was wiped, it has forgotten votes and acknowledgements that others count on.  So it
-asks first, and what it cannot know of, it does not promise again.
+The disk may be new or wiped. A wiped server has forgotten votes and acknowledgments that other servers rely
+on, so it queries its peers first and does not vote until it has caught up.
 """
 
 import logging
@@ -26,7 +26,7 @@ from pyraft.transport import InmemTransport
 from tests.support.clusters import PATIENCE, Cluster, Member, Recorder, config, eventually, leaves_no_thread
 
 SHORT = 0.2
-"""A timeout for tests in which elections are held in vain."""
+"""Election timeout, in seconds, for tests in which elections are expected to fail."""
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +35,7 @@ def every_line(caplog):
 
 
 class Watched(Cluster):
-    """Notes who led in which term, and who asked whom for a vote."""
+    """A cluster that records the leader of each term and counts vote requests and discovery responses."""
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
@@ -45,7 +45,7 @@ class Watched(Cluster):
         self.watch()
 
     def watch(self):
-        """``heal`` ends every rule, this one included."""
+        """Install the recording rule. ``heal`` removes every network rule, including this one."""
         self.network.drop(when=self._see)
 
     def heal(self):
@@ -62,7 +62,9 @@ class Watched(Cluster):
         return False
 
     def asks_in_vain(self, candidate, voter, times=3):
-        """Wait until ``candidate`` has asked both others for votes some more, and see that nobody leads."""
+        """Wait until ``candidate`` has campaigned ``times`` more times, then check that no leader was
+        elected.
+        """
         before = self.asked[candidate]
         eventually(lambda: self.asked[candidate] >= before + 2 * times, f"{candidate} stands again and again")
         for id in (candidate, voter):
@@ -82,9 +84,10 @@ def is_newborn(member):
 
 
 def lose_what_one_follower_alone_had(cluster):
-    """Writes that only the leader and one follower have, whose disk is lost then.
+    """Commit writes on the leader and one follower only, then wipe that follower.
 
-    Returns the leader, the follower that was cut off before those writes, and the wiped one, which is down.
+    Returns:
+        The leader, the follower that was partitioned before the writes, and the wiped (stopped) follower.
     """
     stale = cluster.start().followers(of=cluster.leader())[0]
     cluster.write(5)
@@ -104,7 +107,7 @@ def everything_is_there_and_the_wiped_one_votes_again(cluster, leader, stale, vi
     eventually(lambda: not is_newborn(victim), "the wiped one has caught up")
     cluster.check_one_leader_per_term()
 
-    # Its vote is needed now: without the old leader there are only two.
+    # Without the old leader only two voters remain, so the wiped server's vote is required.
     cluster.cut_off(leader.id)
     cluster.write(3, among=[stale.id, victim.id])
     cluster.heal()
@@ -112,10 +115,10 @@ def everything_is_there_and_the_wiped_one_votes_again(cluster, leader, stale, vi
     cluster.check_one_leader_per_term()
 
 
-def test_a_wiped_server_elects_nobody_while_it_has_not_heard_the_leader(tmp_path):
+def test_wiped_server_does_not_vote_before_it_reaches_the_leader(tmp_path):
     with leaves_no_thread(), Watched(root=tmp_path, settings=config(SHORT)) as cluster:
         leader, stale, victim = lose_what_one_follower_alone_had(cluster)
-        cluster.cut_off(leader.id)  # and the stale one is back
+        cluster.cut_off(leader.id)  # this also reconnects the stale follower
 
         cluster.start(victim.id)
 
@@ -128,7 +131,7 @@ def test_a_wiped_server_elects_nobody_while_it_has_not_heard_the_leader(tmp_path
 
 
 def lets_through(last):
-    """Lose every entry after index ``last``."""
+    """Return a drop rule that matches requests with entries after index ``last``."""
     return lambda message: (
         isinstance(message, AppendEntriesRequest)
         and bool(message.entries)
@@ -138,14 +141,14 @@ def lets_through(last):
 
 @pytest.mark.parametrize("reaches", [0, 4], ids=["nothing", "the beginning of the log"])
 @pytest.mark.parametrize("pre_vote", [True, False], ids=["pre-vote", "no pre-vote"])
-def test_a_newborn_elects_neither_a_stale_server_nor_itself(tmp_path, reaches, pre_vote):
-    """It has heard the leader, and then loses it before it has got back what it once acknowledged."""
+def test_catching_up_server_elects_neither_stale_server_nor_itself(tmp_path, reaches, pre_vote):
+    """The wiped server reaches the leader, but loses it before it has the entries that it once acknowledged."""
     settings = config(SHORT, max_append_entries=1, pre_vote=pre_vote)
     with leaves_no_thread(), Watched(root=tmp_path, settings=settings) as cluster:
         leader, stale, victim = lose_what_one_follower_alone_had(cluster)
         asked_before = cluster.asked[victim.id]
 
-        # It hears both, but of the log only a part that is shorter than the stale server's.
+        # The wiped server can reach both peers, but receives a shorter log than the stale server has.
         cluster.network.drop(dst=victim.address, when=lets_through(reaches))
         cluster.network.drop(dst=stale.address, when=lets_through(stale.raft.last_index))
         cluster.network.partition()
@@ -163,7 +166,7 @@ def test_a_newborn_elects_neither_a_stale_server_nor_itself(tmp_path, reaches, p
         everything_is_there_and_the_wiped_one_votes_again(cluster, leader, stale, victim)
 
 
-def test_a_newborn_that_restarts_is_still_one(tmp_path):
+def test_catch_up_target_survives_restart(tmp_path):
     with leaves_no_thread(), Watched(root=tmp_path, settings=config(SHORT)) as cluster:
         leader, stale, victim = lose_what_one_follower_alone_had(cluster)
         for other in (stale, victim):
@@ -183,8 +186,8 @@ def test_a_newborn_that_restarts_is_still_one(tmp_path):
         everything_is_there_and_the_wiped_one_votes_again(cluster, leader, stale, victim)
 
 
-def test_a_server_wiped_after_its_first_vote_does_not_vote_again_in_that_term(tmp_path):
-    """n2 voted for n1, whose disk remembers the term; the answer and n2's disk are lost."""
+def test_server_wiped_after_first_vote_does_not_vote_again_in_that_term(tmp_path):
+    """n2 votes for a peer that persists the term; then the vote response and n2's disk are lost."""
     settings = config(0.5, pre_vote=False)
     with leaves_no_thread(), Watched(root=tmp_path, settings=settings) as cluster:
         cluster.network.drop(when=lambda message: isinstance(message, RequestVoteResponse))
@@ -200,7 +203,7 @@ def test_a_server_wiped_after_its_first_vote_does_not_vote_again_in_that_term(tm
         eventually(lambda: cluster.members["n2"].raft.last_index == 1, "it has arrived")
         now = ballot(cluster.members["n2"])
         assert now.term >= voted.term
-        # Whether it bootstrapped in that term or has seen a later one since: never unspent below.
+        # Whether n2 bootstrapped in that term or has seen a later one, it has no unused vote in that term.
         assert now.term > voted.term or now.voted_for == "n2"
         assert now.newborn is None
 
@@ -209,8 +212,8 @@ def test_a_server_wiped_after_its_first_vote_does_not_vote_again_in_that_term(tm
         cluster.check_one_leader_per_term()
 
 
-def test_a_server_wiped_in_the_middle_of_the_first_election_finds_its_way(tmp_path):
-    """At whatever message: the first, the second, ... of the election that passes by."""
+def test_server_wiped_during_first_election_rejoins(tmp_path):
+    """The server is wiped after the first message of the election, then after the second, and so on."""
     for count in range(1, 9):
         root = tmp_path / str(count)
         with leaves_no_thread(), Watched(root=root, settings=config(0.15)) as cluster:
@@ -232,8 +235,8 @@ def test_a_server_wiped_in_the_middle_of_the_first_election_finds_its_way(tmp_pa
             cluster.check_one_leader_per_term()
 
 
-def test_three_servers_that_start_at_the_same_instant_always_find_a_leader():
-    """In memory and with short timeouts, many times; each time all three take part in the end."""
+def test_three_servers_started_simultaneously_always_elect_a_leader():
+    """Repeated many times, in memory and with short timeouts. All three servers must take part every time."""
     for _ in range(50):
         start_all_at_once()
 
@@ -254,13 +257,13 @@ def start_all_at_once():
         cluster.check_nothing_lost()
 
 
-def test_servers_that_are_wiped_one_after_the_other_lose_nothing(tmp_path):
-    """Each is wiped only once the one before has grown up; another is cut off meanwhile."""
+def test_wiping_servers_one_at_a_time_loses_nothing(tmp_path):
+    """Each server is wiped only after the previous one has caught up, while another is partitioned."""
     dice = random.Random(7)
     with leaves_no_thread(), Watched(root=tmp_path, settings=config(0.2)) as cluster:
         cluster.start()
         cluster.check_nothing_lost()
-        # Who asked the others late found a cluster that had begun, and must catch up with it first.
+        # A server that ran discovery late found a running cluster and must catch up first.
         eventually(lambda: not any(map(is_newborn, cluster.members.values())), "all have grown up")
         for _ in range(6):
             victim, away = dice.sample(sorted(cluster.members), 2)
@@ -281,7 +284,7 @@ def test_servers_that_are_wiped_one_after_the_other_lose_nothing(tmp_path):
 
 
 class Counting:
-    """Counts the calls for votes of a transport."""
+    """A wrapper that counts the vote requests sent through a transport."""
 
     def __init__(self, transport):
         self.votes = 0
@@ -294,7 +297,7 @@ class Counting:
         return self._call(peer, request, timeout)
 
 
-def test_over_grpc_a_wiped_server_waits_for_the_one_that_knows(tmp_path):
+def test_wiped_server_waits_for_up_to_date_peer_over_grpc(tmp_path):
     with leaves_no_thread(), Cluster(root=tmp_path, settings=config(0.3), over_grpc=True) as cluster:
         stale = cluster.start().followers(of=cluster.leader())[0]
         rest = [id for id in cluster.members if id != stale.id]
@@ -320,11 +323,11 @@ def test_over_grpc_a_wiped_server_waits_for_the_one_that_knows(tmp_path):
         cluster.write(2, among=[stale.id, victim.id])
 
 
-# -- peers that cannot say what they hold ------------------------------------------------------------
+# -- peers that do not support discovery --
 
 
 class AskingInVain(InmemTransport):
-    """As if the others did not know the question; what every Raft server knows they answer."""
+    """A transport whose peers appear to support the standard Raft RPCs but not the discovery request."""
 
     def call(self, peer, request, timeout):
         if isinstance(request, StandingRequest):
@@ -333,7 +336,9 @@ class AskingInVain(InmemTransport):
 
 
 class AmongOlder(Watched):
-    """n2 and n3 have begun a cluster; n1 arrives there with an empty disk, and they know no such question."""
+    """A cluster in which n2 and n3 are bootstrapped and n1 joins with an empty disk, without discovery
+    support.
+    """
 
     def transport(self, id):
         kind = AskingInVain if id == "n1" else InmemTransport
@@ -353,7 +358,7 @@ def warned_of(peer, caplog):
     )
 
 
-def test_peers_that_do_not_know_the_question_and_held_no_election_let_it_begin_with_a_warning(caplog):
+def test_peers_without_discovery_and_no_elections_allow_bootstrap_with_warning(caplog):
     with leaves_no_thread(), AmongOlder() as cluster:
         cluster.network.drop(
             when=lambda message: (
@@ -372,7 +377,7 @@ def test_peers_that_do_not_know_the_question_and_held_no_election_let_it_begin_w
         cluster.check_one_leader_per_term()
 
 
-def test_peers_that_do_not_know_the_question_and_held_elections_make_it_a_newborn_for_their_term(caplog):
+def test_peers_without_discovery_and_past_elections_require_catch_up(caplog):
     with leaves_no_thread(), AmongOlder() as cluster:
         cluster.start("n2", "n3")
         cluster.write(3, among=["n2", "n3"])
@@ -383,7 +388,7 @@ def test_peers_that_do_not_know_the_question_and_held_elections_make_it_a_newbor
         assert warned_of("n3", caplog)
         born_in = ballot(one).newborn.term
 
-        # How far it must catch up nobody could tell; the next term's first commit is far enough.
+        # No peer could report a catch-up index, so the first commit of the next term is the target.
         leader = cluster.leader(among=["n2", "n3"])
         cluster.stop(leader.id)
         cluster.start(leader.id)
@@ -393,8 +398,8 @@ def test_peers_that_do_not_know_the_question_and_held_elections_make_it_a_newbor
         cluster.check_one_leader_per_term()
 
 
-def test_over_grpc_a_server_without_our_service_counts_as_heard(tmp_path, caplog, monkeypatch):
-    """It has the calls that Go servers have."""
+def test_grpc_peer_without_discovery_service_counts_as_responding(tmp_path, caplog, monkeypatch):
+    """The peer serves only the RPCs that a hashicorp/raft server has."""
     from pyraft.transport import GrpcTransport, grpc_transport
 
     with leaves_no_thread(), Cluster(["n1"], settings=config(0.3), over_grpc=True) as cluster:
@@ -415,7 +420,7 @@ def test_over_grpc_a_server_without_our_service_counts_as_heard(tmp_path, caplog
         cluster.check_nothing_lost()
 
 
-def test_over_grpc_a_stranger_on_a_peers_port_is_not_that_peer(caplog):
+def test_unrelated_grpc_service_on_peer_port_is_not_counted_as_peer(caplog):
     from concurrent.futures import ThreadPoolExecutor
 
     stranger = grpc.server(ThreadPoolExecutor(2), options=[("grpc.so_reuseport", 0)])
@@ -437,7 +442,7 @@ def test_over_grpc_a_stranger_on_a_peers_port_is_not_that_peer(caplog):
 
 
 class Swapped(Cluster):
-    """The address of n3 leads to n2."""
+    """A cluster in which requests for n3 are delivered to n2."""
 
     def transport(self, id):
         swapped = self.members["n2"].address
@@ -450,17 +455,17 @@ class Swapped(Cluster):
         return Misled(self.network, self.members[id].address)
 
 
-def test_another_server_under_a_peers_address_is_not_that_peer(caplog):
+def test_other_server_at_peer_address_is_not_counted_as_peer(caplog):
     with leaves_no_thread(), Swapped(arrives=True) as cluster:
         cluster.start("n1", "n2")
         eventually(lambda: "expected n3 at " in caplog.text, "it says who answers there")
         assert cluster.members["n1"].raft.last_index == 0
 
 
-# -- while it waits, and when it is interrupted ----------------------------------------------------------
+# -- waiting for peers, and interrupted discovery --
 
 
-def test_a_server_that_waits_for_the_others_says_so_and_promises_nothing(tmp_path, caplog):
+def test_server_waiting_for_peers_logs_it_and_persists_nothing(tmp_path, caplog):
     from pyraft import Configuration
 
     with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
@@ -482,20 +487,20 @@ def test_a_server_that_waits_for_the_others_says_so_and_promises_nothing(tmp_pat
         cluster.check_nothing_lost()
 
 
-def test_a_server_that_waits_for_the_others_can_be_shut_down_at_once(tmp_path):
+def test_server_waiting_for_peers_shuts_down_promptly(tmp_path):
     with leaves_no_thread(), Cluster(root=tmp_path, settings=config(30.0)) as cluster:
-        # Silence, not refusal: the questions hang in their calls.
+        # Messages are dropped rather than rejected, so the discovery requests block.
         cluster.start("n1", "n2")
         cluster.network.drop()
         cluster.stop("n1", "n2")
 
 
 class Crash(Exception):
-    """Ends the main thread where a power cut would."""
+    """An error that stops the main thread at the point of a simulated power failure."""
 
 
-def test_a_crash_between_ballot_and_bootstrap_entry_is_made_good_at_the_next_start(tmp_path, monkeypatch):
-    # Long enough that the two others do not elect one of them before this one has asked them.
+def test_crash_between_hard_state_and_bootstrap_entry_is_repaired_on_restart(tmp_path, monkeypatch):
+    # The timeout is long enough that the other two do not elect a leader before n1 has queried them.
     with leaves_no_thread(), Watched(root=tmp_path, settings=config(1.0)) as cluster:
 
         def crash(node, configuration):
@@ -505,7 +510,7 @@ def test_a_crash_between_ballot_and_bootstrap_entry_is_made_good_at_the_next_sta
 
         begin = discovery.begin_cluster
         monkeypatch.setattr(discovery, "begin_cluster", crash)
-        for id in cluster.members:  # not together: then one of them would stand at once
+        for id in cluster.members:  # one at a time, or one of them would campaign immediately
             cluster.start(id)
         one = cluster.members["n1"]
         assert one.raft.wait_stopped(timeout=PATIENCE)
@@ -520,7 +525,7 @@ def test_a_crash_between_ballot_and_bootstrap_entry_is_made_good_at_the_next_sta
         cluster.check_one_leader_per_term()
 
 
-def test_a_crash_of_all_three_in_the_middle_of_arrival_is_made_good(tmp_path, monkeypatch):
+def test_crash_of_all_servers_during_discovery_is_repaired_on_restart(tmp_path, monkeypatch):
     with leaves_no_thread(), Watched(root=tmp_path) as cluster:
 
         def crash(node, configuration):
@@ -529,7 +534,7 @@ def test_a_crash_of_all_three_in_the_middle_of_arrival_is_made_good(tmp_path, mo
         with monkeypatch.context() as patched:
             patched.setattr(discovery, "begin_cluster", crash)
             cluster.start()
-            # Those that crashed early do not answer the others, who then go on asking.
+            # Servers that crashed early do not respond, so the others keep retrying.
             eventually(lambda: any(not member.runs for member in cluster.members.values()), "one crashed")
             cluster.stop(*cluster.members)
         cluster.start()
@@ -537,7 +542,7 @@ def test_a_crash_of_all_three_in_the_middle_of_arrival_is_made_good(tmp_path, mo
         cluster.check_one_leader_per_term()
 
 
-def test_a_directory_that_has_state_ignores_the_bootstrap_set(tmp_path):
+def test_directory_with_state_ignores_bootstrap_argument(tmp_path):
     with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
         cluster.start().leader()
         cluster.write(3)
@@ -558,13 +563,13 @@ def test_a_directory_that_has_state_ignores_the_bootstrap_set(tmp_path):
             eventually(lambda: fsm.applied == cluster.acknowledged, "it is a member as before")
 
 
-def test_a_cluster_of_one_asks_nobody(tmp_path):
+def test_single_server_cluster_bootstraps_without_peers(tmp_path):
     with leaves_no_thread(), Cluster(["n1"], root=tmp_path, settings=config(0.05)) as cluster:
         cluster.start().leader()
         cluster.check_nothing_lost()
 
 
-def test_a_new_cluster_begins_when_all_its_voters_are_there(tmp_path):
+def test_new_cluster_bootstraps_once_all_voters_are_running(tmp_path):
     ids = [f"n{n}" for n in range(1, 6)]
     with leaves_no_thread(), Watched(ids, root=tmp_path) as cluster:
         cluster.start(*ids[:4])
@@ -576,11 +581,11 @@ def test_a_new_cluster_begins_when_all_its_voters_are_there(tmp_path):
         cluster.check_nothing_lost()
 
 
-def test_a_wiped_server_waits_for_the_one_that_alone_knows_of_its_promise(tmp_path):
-    """Of five, only the leader and the wiped one had an entry; three others know nothing of it.
+def test_wiped_server_waits_for_only_peer_that_knows_of_its_acknowledgment(tmp_path):
+    """Of five servers, only the leader and the wiped server had an entry.
 
-    The wiped one's copy may still be counted: were it to help the three elect one of them
-    now, an entry that the old leader commits with that copy would be lost.
+    The old leader may still count the wiped server's copy and commit the entry. If the wiped server helped
+    the other three elect a leader, that entry would be lost.
     """
     ids = [f"n{n}" for n in range(1, 6)]
     with leaves_no_thread(), Watched(ids, root=tmp_path) as cluster:
@@ -604,7 +609,7 @@ def test_a_wiped_server_waits_for_the_one_that_alone_knows_of_its_promise(tmp_pa
 
         eventually(lambda: all(cluster.answered[member.id] for member in three), "the three have answered")
         others = [member.id for member in three]
-        cluster.write(3, among=others)  # they are a majority, and work meanwhile
+        cluster.write(3, among=others)  # these three form a quorum and keep working
         assert victim.raft.last_index == 0
         assert ballot(victim).term == 0
         assert ballot(victim).newborn is None
@@ -615,7 +620,7 @@ def test_a_wiped_server_waits_for_the_one_that_alone_knows_of_its_promise(tmp_pa
         cluster.check_one_leader_per_term()
 
 
-def test_a_wiped_server_also_hears_voters_that_joined_after_the_bootstrap(tmp_path, caplog):
+def test_wiped_server_also_waits_for_voters_added_after_bootstrap(tmp_path, caplog):
     with Cluster(root=tmp_path, settings=config(0.5)) as cluster:
         cluster.start().write(3)
         new = cluster.join("n4")
@@ -624,7 +629,7 @@ def test_a_wiped_server_also_hears_voters_that_joined_after_the_bootstrap(tmp_pa
         victim = next(id for id in ("n1", "n2", "n3") if cluster.members[id].raft.state.value != "Leader")
         cluster.stop(victim)
         cluster.wipe(victim)
-        cluster.stop("n4")  # it may know of a promise that nobody else knows of
+        cluster.stop("n4")  # n4 may be the only server that knows of an acknowledgment
 
         cluster.start(victim)
         eventually(

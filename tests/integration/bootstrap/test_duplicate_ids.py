@@ -1,4 +1,6 @@
-"""A copy of a member's directory is started elsewhere, beside the original: two servers with one id, and one vote."""
+"""Tests for a copy of a member's directory that runs next to the original, so two servers share an ID and a
+vote.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,9 @@ from tests.support.clusters import PATIENCE, Cluster, Recorder, config, eventual
 AT_ONCE = config(0.1)
 
 
-def test_a_leader_says_who_lost_entries_when_an_older_copy_was_put_back(tmp_path, caplog):
-    with Cluster(root=tmp_path, settings=config(3.0)) as cluster:  # long, for one leader has to see it all
+def test_leader_reports_lost_entries_when_follower_restores_older_copy(tmp_path, caplog):
+    # Long timeout: the same leader must observe the whole test.
+    with Cluster(root=tmp_path, settings=config(3.0)) as cluster:
         cluster.start().write(3)
         leader = cluster.leader()
         old = cluster.followers(of=leader)[0]
@@ -41,7 +44,7 @@ def test_a_leader_says_who_lost_entries_when_an_older_copy_was_put_back(tmp_path
 
 @pytest.fixture
 def cluster(tmp_path):
-    """It has written something, and stands still; n1 is there twice."""
+    """A stopped cluster with two committed writes and a copy of n1's directory."""
     with Cluster(root=tmp_path, settings=config(1.0)) as made:
         made.start().write(2)
         eventually(lambda: all(len(m.fsm.applied) == 2 for m in made.members.values()), "all have it")
@@ -57,8 +60,8 @@ def start_copy(cluster, tmp_path):
     return copy
 
 
-def test_the_copy_leads_nobody_while_the_original_runs(cluster, tmp_path):
-    """With n2 it would be a majority, and with n3 the original would be another one."""
+def test_copy_does_not_become_leader_while_original_runs(cluster, tmp_path):
+    """The copy and n2 would form one majority, and the original and n3 another."""
     cluster.start("n1", "n2")
     with start_copy(cluster, tmp_path) as copy:
         cluster.write(1, among=("n1", "n2"))
@@ -71,7 +74,7 @@ def test_the_copy_leads_nobody_while_the_original_runs(cluster, tmp_path):
     cluster.check_nothing_lost()
 
 
-def test_a_moved_server_that_is_behind_says_that_nobody_finds_it(cluster, tmp_path):
+def test_moved_server_that_lags_reports_its_outdated_address(cluster, tmp_path):
     cluster.start("n2", "n3").write(1)
     with start_copy(cluster, tmp_path) as moved:
         eventually(lambda: moved.state is RaftState.CANDIDATE, "it waits in vain")
@@ -81,13 +84,14 @@ def test_a_moved_server_that_is_behind_says_that_nobody_finds_it(cluster, tmp_pa
         eventually(lambda: not moved.status().problems, "the advice helped")
 
 
-def test_a_copy_that_leads_already_gives_way_to_the_original(cluster, tmp_path):
+def test_copy_that_is_leader_steps_down_when_original_starts(cluster, tmp_path):
     cluster.start("n2")
     with start_copy(cluster, tmp_path) as copy:
         eventually(lambda: copy.state is RaftState.LEADER, "nobody else has its id")
         copy.apply(b"acknowledged by the copy").result(PATIENCE)
 
-        # First: else the other two may elect one of themselves in the same term, by the vote that is there twice.
+        # Start n3 first. Otherwise n1 and n3 could elect a second leader in the same term with the duplicate
+        # vote.
         cluster.start("n3")
         eventually(
             lambda: len(cluster.members["n3"].fsm.applied) == 3, "the copy's entry is on a majority of three"
@@ -103,8 +107,8 @@ def test_a_copy_that_leads_already_gives_way_to_the_original(cluster, tmp_path):
 
 
 @pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])
-def test_a_clone_that_gives_the_same_address_as_its_own_leads_nobody(tmp_path, make):
-    """It has the settings of the original, too, which listens on all addresses of its machine."""
+def test_clone_advertising_the_original_address_detects_duplicate_id(tmp_path, make):
+    """The clone also has the settings of the original, which listens on all interfaces of its machine."""
     ports = {id: make("127.0.0.1:0") for id in ("n1", "n2", "n3")}
     members = {id: transport.local_address for id, transport in ports.items()}
     ports["n1"].close()

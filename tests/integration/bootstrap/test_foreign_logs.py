@@ -1,4 +1,4 @@
-"""Servers that come with the log of another cluster, in whichever way: they are refused, and told so."""
+"""Tests that a server with another cluster's log is rejected and that both sides report it."""
 
 import logging
 import shutil
@@ -14,7 +14,7 @@ QUICK = config(0.3)
 
 
 class Servers:
-    """Servers with directories of their own, opened and closed at will."""
+    """A set of servers, each with its own directory, that can be opened and closed individually."""
 
     def __init__(self, home):
         self.home = home
@@ -32,7 +32,7 @@ class Servers:
         return raft, fsm
 
     def write(self, id, count, folder=None, snapshot=False, **changes):
-        """A cluster of ``id`` alone lives for a while: its directory holds ``count`` commands."""
+        """Run ``id`` as a single-server cluster until its directory holds ``count`` commands."""
         raft, _ = self.open(id, folder, config(ALONE, **changes), bootstrap={id: id})
         raft.wait_for_leader(PATIENCE)
         for number in range(count):
@@ -59,11 +59,11 @@ def servers(tmp_path):
     [(5, 5), (5, 1), (1, 20), (0, 3), (3, 0)],
     ids=["as long", "shorter", "longer", "we are young", "it is young"],
 )
-def test_a_server_that_was_tried_alone_is_not_taken_in(servers, add, ours, theirs):
+def test_server_that_ran_as_its_own_cluster_cannot_be_added(servers, add, ours, theirs):
     servers.write("shop", ours)
     servers.write("tried", theirs)
     shop, orders = servers.open("shop")
-    servers.open("tried")  # it leads itself, and may be in a later term
+    servers.open("tried")  # this server is its own leader and may be in a later term
     shop.wait_for_leader(PATIENCE)
     term = shop.status().term
 
@@ -86,8 +86,8 @@ def test_a_server_that_was_tried_alone_is_not_taken_in(servers, add, ours, their
         ("both", 9, 30),
     ],
 )
-def test_neither_sides_snapshot_hides_that_there_are_two_logs(servers, snapshot_of, ours, theirs):
-    """Between a log that begins late and one that ends early there is no entry to compare."""
+def test_foreign_log_is_detected_despite_snapshots_on_either_side(servers, snapshot_of, ours, theirs):
+    """If one log starts after the other ends, the two have no entry in common to compare."""
     servers.write("shop", ours, snapshot=snapshot_of != "the newcomer", trailing_logs=0)
     servers.write("tried", theirs, snapshot=snapshot_of != "the leader", trailing_logs=0)
     shop, _ = servers.open("shop")
@@ -99,10 +99,10 @@ def test_neither_sides_snapshot_hides_that_there_are_two_logs(servers, snapshot_
 
     tried.wait_for_leader(PATIENCE)
     tried.barrier().result(PATIENCE)
-    assert len(state.applied) == theirs  # it is somebody's data
+    assert len(state.applied) == theirs  # the rejected server keeps its data
 
 
-def test_both_sides_say_which_directory_is_the_wrong_one_and_count_it(servers, caplog):
+def test_both_sides_log_and_count_a_foreign_log(servers, caplog):
     servers.write("shop", 3)
     servers.write("tried", 3)
     shop, _ = servers.open("shop")
@@ -121,7 +121,7 @@ def test_both_sides_say_which_directory_is_the_wrong_one_and_count_it(servers, c
 MEMBERS = {id: id for id in ("n1", "n2", "n3")}
 
 
-def test_a_member_that_comes_back_with_another_clusters_disk_takes_nothing_and_leads_nobody(servers):
+def test_member_with_foreign_disk_receives_no_entries_and_is_reported(servers):
     for id in MEMBERS:
         servers.open(id, bootstrap=MEMBERS)
     leader = eventually(lambda: led_by(servers), "somebody leads")
@@ -130,7 +130,7 @@ def test_a_member_that_comes_back_with_another_clusters_disk_takes_nothing_and_l
     away = next(id for id in MEMBERS if id != leader.status().id)
     servers.close(away)
     elsewhere = Servers(servers.home)
-    elsewhere.write(away, 40, "elsewhere")  # longer than ours
+    elsewhere.write(away, 40, "elsewhere")  # longer than the cluster's log
 
     _, state = servers.open(away, "elsewhere")
 
@@ -154,7 +154,9 @@ def test_a_member_that_comes_back_with_another_clusters_disk_takes_nothing_and_l
 
 
 def says(raft, *words):
-    """Whether it says one thing that has these words; without any, whether all is well."""
+    """Return whether ``raft`` reports exactly one problem, containing ``words``, or none if no words are
+    given.
+    """
     problems = None if raft is None else raft.status().problems
     if not words or not problems:
         return problems == () and not words
@@ -171,12 +173,13 @@ def is_foreign(servers, id):
     return peer if peer is not None and str(peer.state) == "foreign" else None
 
 
-def test_a_copy_of_the_cluster_that_went_on_by_itself_does_not_take_the_others_over(servers):
-    """Its first entries are the same, its log is longer, and a snapshot is all that is left of it."""
+def test_diverged_copy_of_cluster_does_not_overwrite_the_original(servers):
+    """The copy shares the first entries, but its log is longer and has been fully compacted into a snapshot."""
     pair = {id: id for id in ("n1", "n2")}
 
     def live(count, word, folder="", settings=QUICK):
-        # Only n1 stands, so that both go on in one term: in two, neither would elect the other, nor say why.
+        # Only n1 campaigns, so both copies continue in the same term. With different terms, neither would
+        # elect the other or report why.
         patient = replace(settings, heartbeat_timeout=5.0, election_timeout=5.0)
         for id in pair:
             servers.open(id, folder + id, settings if id == "n1" else patient, bootstrap=pair)
@@ -193,7 +196,7 @@ def test_a_copy_of_the_cluster_that_went_on_by_itself_does_not_take_the_others_o
     live(2, b"of both")
     for id in pair:
         shutil.copytree(servers.home / id, servers.home / f"copy-{id}")
-    live(2, b"of ours")  # the second one's record says that the first is committed
+    live(2, b"of ours")  # the second entry's record marks the first as committed
     live(9, b"of the copy", "copy-", config(0.3, trailing_logs=0))
 
     ours, state = servers.open("n1")

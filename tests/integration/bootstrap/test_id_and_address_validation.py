@@ -1,4 +1,4 @@
-"""Ids and addresses with a slip in them are refused before anything is begun, wherever they are typed."""
+"""Tests that every entry point rejects malformed IDs and addresses before it changes anything."""
 
 import json
 import logging
@@ -69,7 +69,7 @@ def alone(folder, transport, **options):
 
 
 @pytest.mark.parametrize("wrong", SLIPS.values(), ids=SLIPS)
-def test_an_address_with_a_slip_is_refused_everywhere(tmp_path, wrong):
+def test_malformed_address_is_rejected_everywhere(tmp_path, wrong):
     path = tmp_path / "members.json"
     with closing(TcpTransport("127.0.0.1:0")) as transport:
         members = {"n1": transport.local_address, "n2": wrong}
@@ -90,7 +90,7 @@ def test_an_address_with_a_slip_is_refused_everywhere(tmp_path, wrong):
         read_peers_json(path)
 
 
-def test_a_server_is_not_added_at_an_address_with_a_slip(tmp_path):
+def test_adding_server_with_malformed_address_is_rejected(tmp_path):
     transport = TcpTransport("127.0.0.1:0")
     with alone(tmp_path, transport, bootstrap={"n1": transport.local_address}) as raft:
         raft.wait_for_leader(PATIENCE)
@@ -105,14 +105,14 @@ def test_a_server_is_not_added_at_an_address_with_a_slip(tmp_path):
 
 
 @pytest.mark.parametrize("address", GOOD)
-def test_good_addresses_of_every_sort_are_taken(tmp_path, address):
+def test_valid_addresses_are_accepted(tmp_path, address):
     check_callable(address)
     path = tmp_path / "members.json"
     path.write_text(json.dumps([{"id": "n1", "address": address}]))
     assert read_config_json(path) == Configuration((Server("n1", address),))
 
 
-def test_a_network_in_memory_has_plain_words_for_addresses(tmp_path):
+def test_inmem_network_accepts_plain_words_as_addresses(tmp_path):
     path = tmp_path / "members.json"
     path.write_text('[{"id": "n1", "address": "n1"}]')
     assert read_config_json(path).find("n1").address == "n1"
@@ -120,15 +120,16 @@ def test_a_network_in_memory_has_plain_words_for_addresses(tmp_path):
         assert raft.wait_for_leader(PATIENCE).address == "the first"
 
 
-def test_a_transport_of_ones_own_says_which_addresses_are_right(tmp_path):
+def test_custom_transport_decides_which_addresses_are_valid(tmp_path):
     path = tmp_path / "members.json"
     path.write_text('[{"id": "n1", "address": "https://n1.example/raft"}]')
-    own = InmemTransport(InmemNetwork(), "any")  # it takes every text, as a transport that does not say
+    # Accepts any string, like a transport without its own validation.
+    own = InmemTransport(InmemNetwork(), "any")
     assert read_config_json(path, transport=own).find("n1").address == "https://n1.example/raft"
 
 
 @pytest.mark.parametrize("wrong", [7000, None, b"127.0.0.1:7000", "7000", "127.0.0.1"])
-def test_ones_own_address_with_a_slip_is_shown(tmp_path, wrong):
+def test_malformed_local_address_is_rejected(tmp_path, wrong):
     for make in (GrpcTransport, TcpTransport):
         with pytest.raises(ConfigError, match="is not host:port"):
             make(wrong)
@@ -140,18 +141,18 @@ def test_ones_own_address_with_a_slip_is_shown(tmp_path, wrong):
 
 
 @pytest.mark.parametrize("separator", [",", ";", " "])
-def test_several_addresses_where_one_belongs_are_no_ipv6_address(separator):
+def test_list_of_addresses_is_not_mistaken_for_ipv6_address(separator):
     with pytest.raises(ConfigError, match=f"'{separator}' is not allowed in an address"):
         check_callable(f"10.0.0.1:7000{separator}10.0.0.2:7000")
 
 
-# -- ids --
+# -- IDs --
 
 ODD = ["n4\r", "n4\n", " n4", "n4 ", "n\t4", "n4\x00", "\ufeffn4", "n4\u200b", "n4\xa0"]
 
 
 @pytest.mark.parametrize("odd", ODD, ids=ascii)
-def test_an_id_with_something_that_nobody_sees_is_refused_everywhere(tmp_path, odd):
+def test_id_with_invisible_character_is_rejected_everywhere(tmp_path, odd):
     shows = repr(odd).replace("\\", r"\\")
     transport = InmemTransport(InmemNetwork(), "n4:1")
     with pytest.raises(ConfigError, match=f"{shows}.*Did you mean 'n4'"):
@@ -168,7 +169,7 @@ def test_an_id_with_something_that_nobody_sees_is_refused_everywhere(tmp_path, o
         read_config_json(path)
 
 
-def test_a_server_is_not_added_under_an_id_with_a_blank(tmp_path):
+def test_adding_server_with_whitespace_in_id_is_rejected(tmp_path):
     with alone(tmp_path, InmemTransport(InmemNetwork(), "n1:1"), bootstrap={"n1": "n1:1"}) as raft:
         raft.wait_for_leader(PATIENCE)
         for add in (raft.add_voter, raft.add_nonvoter):
@@ -180,13 +181,13 @@ def test_a_server_is_not_added_under_an_id_with_a_blank(tmp_path):
 @pytest.mark.parametrize(
     "id", ["n1", "10.0.0.1:7000", "server one", "Zürich", "日本", "می‌شود", "👩‍🔬", "a%b"]
 )
-def test_good_ids_of_every_sort_are_taken(id):
+def test_valid_ids_are_accepted(id):
     check_new_id(id)
     assert shown(id) == id
 
 
-def test_a_directory_with_an_odd_id_of_an_earlier_version_goes_on(tmp_path, caplog):
-    """Its cluster can be changed as well, and no line of the log is broken by the id."""
+def test_directory_with_now_invalid_id_from_earlier_version_still_works(tmp_path, caplog):
+    """Membership changes still work, and the ID does not split any log line."""
     caplog.set_level(logging.INFO, "pyraft")
     odd = "n4\n"
     members = Configuration.of_voters({odd: "n4"})
@@ -201,11 +202,11 @@ def test_a_directory_with_an_odd_id_of_an_earlier_version_goes_on(tmp_path, capl
     assert not [r for r in caplog.records if r.name == "pyraft" and "\n" in r.getMessage()]
 
 
-# -- gRPC's schemes --
+# -- gRPC URI schemes --
 
 
 @pytest.mark.parametrize("host", ["unix", "dns", "ipv4"])
-def test_a_host_with_the_name_of_a_scheme_is_a_host(tmp_path, monkeypatch, host):
+def test_host_named_like_grpc_scheme_is_treated_as_host(tmp_path, monkeypatch, host):
     monkeypatch.chdir(tmp_path)
     with closing(GrpcTransport("127.0.0.1:0")) as transport, socket.socket(socket.AF_UNIX) as file:
         file.bind("7000")
@@ -219,7 +220,7 @@ def test_a_host_with_the_name_of_a_scheme_is_a_host(tmp_path, monkeypatch, host)
             file.accept()
 
 
-def test_a_host_called_unix_can_be_listened_on(tmp_path, monkeypatch):
+def test_grpc_transport_can_listen_on_host_named_unix(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     look_up = socket.getaddrinfo
     monkeypatch.setattr(
@@ -232,11 +233,11 @@ def test_a_host_called_unix_can_be_listened_on(tmp_path, monkeypatch):
         assert not list(tmp_path.iterdir())
 
 
-# -- files as they come --
+# -- file encodings --
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_files_are_read_as_windows_saves_them(tmp_path, encoding):
+def test_member_files_with_windows_encodings_are_read(tmp_path, encoding):
     path = tmp_path / "members.json"
     path.write_bytes('[\r\n{"id": "Zürich", "address": "10.0.0.1:7000"}\r\n]\r\n'.encode(encoding))
     assert read_config_json(path) == Configuration((Server("Zürich", "10.0.0.1:7000"),))
@@ -260,7 +261,7 @@ def test_files_are_read_as_windows_saves_them(tmp_path, encoding):
     ],
     ids=["a slip in its id", "only the lost ones", "itself without a vote", "addresses for ids"],
 )
-def test_a_server_is_not_recovered_into_a_cluster_that_it_cannot_lead(tmp_path, members, says):
+def test_recovery_rejects_configuration_in_which_server_is_not_a_voter(tmp_path, members, says):
     path = tmp_path / "members.json"
     path.write_text(members)
     listed = (read_config_json if "id" in members else read_peers_json)(path)
@@ -281,10 +282,10 @@ def test_a_server_is_not_recovered_into_a_cluster_that_it_cannot_lead(tmp_path, 
         assert fsm.applied == [b"kept"]
 
 
-# -- TCP listens where Go does --
+# -- TCP listens on the same interfaces as Go --
 
 
-def test_a_tcp_transport_without_a_host_takes_ipv4_and_ipv6():
+def test_tcp_transport_without_host_accepts_ipv4_and_ipv6():
     with closing(TcpTransport(":0", advertise="localhost:0")) as transport:
         port = int(transport.local_address.rpartition(":")[2])
         hosts = ["127.0.0.1"]

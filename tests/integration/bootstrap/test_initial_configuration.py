@@ -1,4 +1,4 @@
-"""Servers that are started for the first time with lists of members that differ."""
+"""Tests for servers that first start with different initial configurations."""
 
 from contextlib import ExitStack
 
@@ -18,7 +18,7 @@ def site(tmp_path):
 
 
 class Site:
-    """Machines on one network; each is started with a list of its own."""
+    """A set of servers on one network, each started with its own initial configuration."""
 
     def __init__(self, home, running):
         self._home, self._running, self._network = home, running, InmemNetwork()
@@ -64,7 +64,7 @@ def said(caplog, *texts):
     ],
     ids=["one too many", "one too few", "another address", "localhost"],
 )
-def test_nobody_begins_until_all_have_one_list(site, caplog, other, says):
+def test_no_server_bootstraps_until_initial_configurations_match(site, caplog, other, says):
     site.start("n2", other)
     site.start("n1", WHERE)
     site.start("n3", WHERE)
@@ -84,8 +84,8 @@ def test_nobody_begins_until_all_have_one_list(site, caplog, other, says):
     assert site.works() == ["n1", "n2", "n3"]
 
 
-def test_who_asked_with_another_list_and_went_holds_up_nobody(site, caplog):
-    """A server was started by mistake, and is stopped."""
+def test_stopped_server_with_other_configuration_does_not_block_bootstrap(site, caplog):
+    """A server is started by mistake and then stopped."""
     two = {id: WHERE[id] for id in ("n1", "n2")}
     site.start("n1", two)
     site.start("n3", WHERE)
@@ -97,7 +97,7 @@ def test_who_asked_with_another_list_and_went_holds_up_nobody(site, caplog):
     assert site.works() == ["n1", "n2"]
 
 
-def test_a_cluster_that_began_without_the_others_takes_them_in(site, caplog):
+def test_cluster_bootstrapped_alone_can_add_the_other_servers(site, caplog):
     site.start("n2", {"n2": WHERE["n2"]})
     site.servers["n2"].wait_for_leader(PATIENCE)
     site.servers["n2"].apply(b"first").result(PATIENCE)
@@ -113,7 +113,7 @@ def test_a_cluster_that_began_without_the_others_takes_them_in(site, caplog):
     assert site.works() == ["n2", "n1", "n3"]
 
 
-def test_a_cluster_that_began_by_mistake_can_be_begun_anew(site, tmp_path, caplog):
+def test_cluster_bootstrapped_by_mistake_can_be_bootstrapped_again(site, tmp_path, caplog):
     site.start("n2", {"n2": WHERE["n2"]})
     site.servers["n2"].wait_for_leader(PATIENCE)
     for id in ("n1", "n3"):

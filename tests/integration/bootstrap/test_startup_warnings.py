@@ -1,4 +1,4 @@
-"""Settings that say something else than the directory: one warning, with the call that mends it."""
+"""Tests that settings which contradict the data directory produce one warning that names the fix."""
 
 import pytest
 
@@ -10,7 +10,7 @@ ALL = {"n1": "n1:1", "n2": "n2:1", "n3": "n3:1"}
 
 
 def run(home, address="n1:1", bootstrap=None, then=lambda raft: None):
-    """Let n1 lead for a moment."""
+    """Start n1, commit one command, call ``then`` and shut down."""
     transport = InmemTransport(InmemNetwork(), address)
     options = {"fsm": Recorder(), "transport": transport, "config": config(ALONE), "bootstrap": bootstrap}
     with Raft.open(home / "n1", id="n1", **options) as raft:
@@ -30,7 +30,7 @@ def warnings(caplog, about):
     return [r.getMessage() for r in caplog.records if r.levelname == "WARNING" and about in r.getMessage()]
 
 
-def test_a_server_that_was_tried_alone_gets_the_list_of_three(tried_alone, caplog):
+def test_single_server_cluster_warns_about_extra_bootstrap_members(tried_alone, caplog):
     wrong = []
     run(tried_alone, bootstrap=ALL, then=lambda raft: wrong.extend(raft.status().problems))
     (problem,) = wrong
@@ -39,7 +39,7 @@ def test_a_server_that_was_tried_alone_gets_the_list_of_three(tried_alone, caplo
     assert "add_voter('n2', 'n2:1'), add_voter('n3', 'n3:1') on the leader" in said
 
 
-def test_the_list_has_a_member_at_another_address(tried_alone, caplog):
+def test_bootstrap_member_at_different_address_logs_warning(tried_alone, caplog):
     run(tried_alone, then=lambda raft: raft.add_nonvoter("n2", "n2:1").result(PATIENCE))
     run(tried_alone, bootstrap={"n1": "n1:1", "n2": "n2.new:1"})
     (said,) = warnings(caplog, "bootstrap=")
@@ -49,15 +49,15 @@ def test_the_list_has_a_member_at_another_address(tried_alone, caplog):
     )
 
 
-def test_a_server_starts_at_another_address(tried_alone, caplog):
-    """Or a copy of its directory does, on another machine."""
+def test_server_started_at_different_address_logs_warning(tried_alone, caplog):
+    """The same happens when a copy of the directory is started on another machine."""
     run(tried_alone, address="n1.new:1")
     (said,) = warnings(caplog, "the cluster configuration has 'n1' at 'n1:1'")
     assert "this server's address is 'n1.new:1'" in said
     assert "call add_voter('n1', 'n1.new:1')" in said
 
 
-def test_a_start_where_all_agree_warns_of_nothing(tried_alone, caplog):
+def test_matching_settings_log_no_warning(tried_alone, caplog):
     run(tried_alone, bootstrap={"n1": "n1:1"})
     run(tried_alone)
     assert not warnings(caplog, "the cluster")
