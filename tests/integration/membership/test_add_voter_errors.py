@@ -1,4 +1,4 @@
-"""Somebody answers at the address of a new server, and not as it should: who adds it gets to read what."""
+"""Tests for the errors that the caller gets when a new server's address responds in an unexpected way."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def reason(future):
 
 
 @pytest.mark.parametrize("call", ["add_voter", "add_nonvoter"])
-def test_a_new_server_that_was_started_under_another_name_is_named(leader, call):
+def test_error_names_new_server_that_was_started_with_another_id(leader, call):
     kind = TcpTransport if "Tcp" in repr(leader._transport) else GrpcTransport
 
     class Joining(Cluster):
@@ -41,7 +41,7 @@ def test_a_new_server_that_was_started_under_another_name_is_named(leader, call)
 
 
 @pytest.mark.parametrize("there", ["the other transport", "TLS"])
-def test_a_new_server_that_speaks_another_language_is_not_just_called_silent(leader, there, tmp_path):
+def test_error_suggests_transport_or_tls_mismatch(leader, there, tmp_path):
     is_tcp = "Tcp" in repr(leader._transport)
     if there == "TLS":
         transport = (TcpTransport if is_tcp else GrpcTransport)("127.0.0.1:0", tls=make_tls(tmp_path, "a"))
@@ -59,7 +59,7 @@ def test_a_new_server_that_speaks_another_language_is_not_just_called_silent(lea
     assert "another transport, or only one side uses TLS" in text
 
 
-def test_a_nonvoter_that_does_not_run_yet_may_be_added_all_the_same():
+def test_nonvoter_can_be_added_before_it_runs():
     with alone(Recorder()) as raft:
         raft.add_nonvoter("n4", "n4.test:1").result(PATIENCE)
         assert raft.get_configuration().configuration.find("n4") is not None

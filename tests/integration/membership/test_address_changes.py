@@ -1,4 +1,4 @@
-"""add_voter with the id of a member gives it another address, if it can be meant."""
+"""Tests for changing a member's address with ``add_voter``, and for the mistakes that it rejects."""
 
 from contextlib import contextmanager
 from dataclasses import replace
@@ -20,14 +20,14 @@ def cluster():
 
 @contextmanager
 def newcomer(cluster, id, address):
-    """An empty machine, that waits to be added."""
+    """Run a server with an empty disk that waits to be added."""
     store, transport = InmemStore(), InmemTransport(cluster.network, address)
     settings = replace(config(0.3), local_id=id)
     with Raft(settings, Recorder(), store, store, DiscardSnapshotStore(), transport):
         yield
 
 
-def test_an_empty_machine_under_the_id_of_a_voter_is_refused(cluster):
+def test_empty_server_with_id_of_existing_voter_is_rejected(cluster):
     leader = cluster.leader()
     voter = cluster.followers(leader)[0]
     with newcomer(cluster, voter.id, "empty.test:1"):
@@ -40,8 +40,8 @@ def test_an_empty_machine_under_the_id_of_a_voter_is_refused(cluster):
     cluster.write(1)
 
 
-def test_another_servers_address_under_the_id_of_a_member_is_refused(cluster):
-    """n4 was to be added, and its id mistyped."""
+def test_member_id_with_address_of_another_server_is_rejected(cluster):
+    """The operator meant to add n4 but mistyped its ID."""
     leader = cluster.leader()
     with newcomer(cluster, "n4", "n4.test:1"):
         for member in cluster.members.values():
@@ -50,7 +50,7 @@ def test_another_servers_address_under_the_id_of_a_member_is_refused(cluster):
     assert leader.raft.get_configuration().index == 1
 
 
-def test_a_second_server_with_the_leaders_own_id_is_refused(cluster):
+def test_second_server_with_id_of_leader_is_rejected(cluster):
     leader = cluster.leader()
     with newcomer(cluster, leader.id, "copy.test:1"):
         refused = str(leader.raft.add_voter(leader.id, "copy.test:1").exception(PATIENCE))
@@ -58,7 +58,7 @@ def test_a_second_server_with_the_leaders_own_id_is_refused(cluster):
         assert "it is the current leader" in refused
 
 
-def test_a_member_may_be_announced_before_it_moves(cluster, caplog):
+def test_address_can_be_changed_before_member_moves(cluster, caplog):
     leader = cluster.leader()
     moved = cluster.followers(leader)[0]
     leader.raft.add_voter(moved.id, "later.test:1").result(PATIENCE)
@@ -77,7 +77,7 @@ def test_a_member_may_be_announced_before_it_moves(cluster, caplog):
     cluster.check_nothing_lost()
 
 
-def test_changes_go_on_behind_one_that_was_refused(cluster):
+def test_changes_queued_behind_rejected_change_succeed(cluster):
     leader = cluster.leader()
     with newcomer(cluster, "n4", "n4.test:1"):
         refused = leader.raft.add_voter("n1", "n4.test:1")

@@ -1,4 +1,4 @@
-"""wait_for_leader in a coroutine: the loop goes on meanwhile."""
+"""Tests that ``wait_for_leader`` can be awaited without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ N1 = ServerInfo("n1", "n1:1")
 
 @pytest.fixture
 def raft():
-    """A server that knows no cluster yet."""
+    """A server that has no configuration yet."""
     store, transport = InmemStore(), InmemTransport(InmemNetwork(), "n1:1")
     settings = config(local_id="n1")
     with Raft(settings, Recorder(), store, store, InmemSnapshotStore(), transport) as raft:
@@ -29,32 +29,32 @@ def begin(raft):
     raft.bootstrap_cluster(Configuration.of_voters({"n1": "n1:1"}))
 
 
-def test_it_ends_when_there_is_one(raft):
+def test_await_returns_once_leader_is_elected(raft):
     async def client():
         waiting = [asyncio.ensure_future(raft.wait_for_leader(PATIENCE)) for _ in range(3)]
         await asyncio.sleep(0)
         assert not any(one.done() for one in waiting)
         begin(raft)
         assert await asyncio.gather(*waiting) == [N1] * 3
-        assert await raft.wait_for_leader() == N1  # known already
+        assert await raft.wait_for_leader() == N1  # the leader is already known
         assert raft.wait_for_leader() == N1
 
     asyncio.run(client())
     assert raft.wait_for_leader() == N1
 
 
-def test_it_ends_in_time(raft):
+def test_await_times_out(raft):
     async def client():
         with pytest.raises(TimeoutError, match="n1 has no known leader after 0.01 s"):
             await raft.wait_for_leader(0.01)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(raft.wait_for_leader(), 0.01)
-        assert raft._node.context.leadership_news.signals == []  # nobody is left behind
+        assert raft._node.context.leadership_news.signals == []  # no waiter is leaked
 
     asyncio.run(client())
 
 
-def test_it_ends_with_the_server(raft):
+def test_await_fails_on_shutdown(raft):
     async def client():
         waiting = asyncio.ensure_future(raft.wait_for_leader())
         await asyncio.sleep(0)
@@ -65,7 +65,7 @@ def test_it_ends_with_the_server(raft):
     asyncio.run(client())
 
 
-def test_who_forgets_to_await_is_told(raft):
+def test_missing_await_is_reported(raft):
     async def client():
         with pytest.raises(WouldDeadlockError, match=r"await raft\.wait_for_leader"):
             print(raft.wait_for_leader().id)

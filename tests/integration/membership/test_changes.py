@@ -1,4 +1,4 @@
-"""Members come, go, and change their suffrage, while commands are written."""
+"""Tests for adding, removing, promoting and demoting members while commands are written."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def members_of(raft):
     return {server.id: server.suffrage for server in raft.get_configuration().configuration.servers}
 
 
-def test_a_new_voter_has_caught_up_when_it_begins_to_count(cluster):
+def test_new_voter_catches_up_before_it_counts_toward_quorum(cluster):
     cluster.write(20)
     new = cluster.join("n4")
     leader = cluster.leader()
@@ -43,7 +43,7 @@ def test_a_new_voter_has_caught_up_when_it_begins_to_count(cluster):
     cluster.check_nothing_lost()
 
 
-def test_a_server_that_does_not_answer_never_becomes_a_voter(cluster):
+def test_unreachable_server_never_becomes_voter(cluster):
     leader = cluster.leader()
 
     with pytest.raises(
@@ -55,7 +55,7 @@ def test_a_server_that_does_not_answer_never_becomes_a_voter(cluster):
     cluster.write(1)
 
 
-def test_a_server_that_stays_away_is_given_up_without_a_timeout_too():
+def test_adding_unreachable_voter_fails_even_without_timeout():
     with Cluster(["n1"], settings=config(0.05)) as made:
         leader = made.start().leader()
 
@@ -63,7 +63,7 @@ def test_a_server_that_stays_away_is_given_up_without_a_timeout_too():
             leader.raft.add_voter("n9", "n9.test:1").result(PATIENCE)
 
 
-def test_without_rounds_a_voter_counts_at_once():
+def test_voter_is_added_immediately_with_zero_catch_up_rounds():
     with Cluster(["n1", "n2", "n3"], settings=config(catch_up_rounds=0)) as made:
         leader = made.start().leader()
 
@@ -72,12 +72,12 @@ def test_without_rounds_a_voter_counts_at_once():
         assert members_of(leader.raft)["n9"] is Suffrage.VOTER
 
 
-def test_a_nonvoter_gets_the_log_and_has_no_vote(cluster):
+def test_nonvoter_receives_log_and_is_not_needed_for_quorum(cluster):
     new = cluster.join("n4")
     cluster.leader().raft.add_nonvoter("n4", new.address).result(PATIENCE)
     cluster.write(5)
 
-    cluster.cut_off("n4")  # nobody needs it
+    cluster.cut_off("n4")  # not needed for quorum
     cluster.write(5)
 
     cluster.network.heal()
@@ -85,7 +85,7 @@ def test_a_nonvoter_gets_the_log_and_has_no_vote(cluster):
     assert new.raft.state is RaftState.FOLLOWER
 
 
-def test_a_nonvoter_becomes_a_voter_and_is_demoted_again(cluster):
+def test_nonvoter_can_be_promoted_and_demoted(cluster):
     new = cluster.join("n4")
     leader = cluster.leader()
     leader.raft.add_nonvoter("n4", new.address).result(PATIENCE)
@@ -98,7 +98,7 @@ def test_a_nonvoter_becomes_a_voter_and_is_demoted_again(cluster):
     cluster.check_nothing_lost()
 
 
-def test_a_server_that_is_removed_and_stopped_raises_no_alarm(cluster, caplog):
+def test_removed_and_stopped_server_is_not_reported_unreachable(cluster, caplog):
     leader = cluster.leader()
     victim = cluster.followers(leader)[0]
     alarms = Observer(lambda seen: isinstance(seen, FailedHeartbeatObservation))
@@ -116,7 +116,7 @@ def test_a_server_that_is_removed_and_stopped_raises_no_alarm(cluster, caplog):
         alarms.get(0)
 
 
-def test_a_removed_server_learns_it_and_disturbs_nobody(cluster):
+def test_removed_server_learns_of_removal_and_does_not_disrupt_cluster(cluster):
     leader = cluster.leader()
     victim = cluster.followers(leader)[0]
 
@@ -133,7 +133,7 @@ def test_a_removed_server_learns_it_and_disturbs_nobody(cluster):
     assert leader.raft.term == term
 
 
-def test_a_leader_that_removes_itself_commits_it_and_shuts_down(cluster):
+def test_leader_that_removes_itself_commits_change_and_shuts_down(cluster):
     leader = cluster.leader()
     cluster.write(3)
 
@@ -146,7 +146,7 @@ def test_a_leader_that_removes_itself_commits_it_and_shuts_down(cluster):
     cluster.check_nothing_lost(*others)
 
 
-def test_a_removed_leader_may_stay_as_a_follower_of_nobody():
+def test_removed_leader_stays_follower_without_shutdown_on_remove():
     with Cluster(settings=config(shutdown_on_remove=False)) as made:
         leader = made.start().leader()
 
@@ -158,7 +158,7 @@ def test_a_removed_leader_may_stay_as_a_follower_of_nobody():
         assert leader.raft.state is RaftState.FOLLOWER
 
 
-def test_a_demoted_leader_steps_down_and_goes_on_following(cluster):
+def test_demoted_leader_steps_down_and_keeps_replicating(cluster):
     leader = cluster.leader()
 
     leader.raft.demote_voter(leader.id).result(PATIENCE)
@@ -169,13 +169,13 @@ def test_a_demoted_leader_steps_down_and_goes_on_following(cluster):
     assert leader.raft.state is RaftState.FOLLOWER
 
 
-def test_a_moved_server_keeps_its_identity():
+def test_server_keeps_its_id_after_address_change():
     with Cluster() as made:
         made.start()
         leader = made.leader()
         moved = made.followers(leader)[0]
         made.stop(moved.id)
-        assert made.network  # for its names
+        assert made.network  # in-memory network, so any name is a valid address
         moved.address = "elsewhere.test:1"
 
         leader.raft.add_voter(moved.id, moved.address).result(PATIENCE)
@@ -199,7 +199,7 @@ def test_a_moved_server_keeps_its_identity():
         (lambda raft: raft.add_nonvoter("n9", "n9:1", prev_index=999), r"since 999 \(latest is 1\)"),
     ],
 )
-def test_an_illegal_change_is_refused_with_its_reason(cluster, change, reason):
+def test_invalid_change_is_rejected_with_reason(cluster, change, reason):
     leader = cluster.leader()
 
     with pytest.raises(ConfigError, match=reason):
@@ -209,7 +209,7 @@ def test_an_illegal_change_is_refused_with_its_reason(cluster, change, reason):
 
 
 @pytest.mark.parametrize("change", ["remove_server", "demote_voter"])
-def test_the_last_voter_stays(change):
+def test_last_voter_cannot_be_removed_or_demoted(change):
     with Cluster(["n1"], settings=config(0.05)) as made:
         raft = made.start().leader().raft
 
@@ -217,7 +217,7 @@ def test_the_last_voter_stays(change):
             getattr(raft, change)("n1").result(PATIENCE)
 
 
-def test_of_two_operators_who_decided_upon_the_same_configuration_one_wins(cluster):
+def test_only_one_of_two_changes_with_same_prev_index_succeeds(cluster):
     raft = cluster.leader().raft
     index = raft.get_configuration().index
 
@@ -229,7 +229,7 @@ def test_of_two_operators_who_decided_upon_the_same_configuration_one_wins(clust
         second.result(PATIENCE)
 
 
-def test_a_change_waits_its_turn_and_no_longer_than_its_timeout(cluster):
+def test_queued_change_times_out_behind_uncommitted_change(cluster):
     leader = cluster.leader()
     cluster.lose_entries()  # so that the first change is never committed
     leader.raft.add_nonvoter("n8", "n8:1")
@@ -238,19 +238,19 @@ def test_a_change_waits_its_turn_and_no_longer_than_its_timeout(cluster):
         leader.raft.add_nonvoter("n9", "n9:1", timeout=0.05).result(PATIENCE)
 
 
-def test_only_a_leader_takes_changes(cluster):
+def test_follower_rejects_membership_change(cluster):
     follower = cluster.followers(cluster.leader())[0]
 
     with pytest.raises(NotLeaderError):
         follower.raft.remove_server("n1").result(PATIENCE)
 
 
-def test_an_uncommitted_configuration_is_rolled_back_when_its_entry_is_replaced(cluster):
-    cluster.write(1)  # before that no change is taken (dissertation §4.1)
+def test_uncommitted_configuration_is_rolled_back_when_its_entry_is_replaced(cluster):
+    cluster.write(1)  # a leader accepts changes only after its first commit (dissertation §4.1)
     old = cluster.leader()
     others = [id for id in cluster.members if id != old.id]
     cluster.cut_off(old.id)
-    # Without the quorum check the entry is in the log before the leader steps down.
+    # Skip the quorum check so that the entry is appended before the leader steps down.
     old.raft.remove_server(others[0], force=True)
     eventually(lambda: others[0] not in members_of(old.raft), "in force as soon as it is in the log")
     cluster.write(2, among=others)

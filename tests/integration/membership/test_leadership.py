@@ -1,4 +1,4 @@
-"""Leadership is handed over, asked for, proved, and watched."""
+"""Tests for leadership transfer, campaigns, leader verification, reads and leadership notifications."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def cluster():
 
 
 @pytest.mark.parametrize("named", [True, False])
-def test_leadership_is_handed_over_and_nothing_is_lost(cluster, named):
+def test_leadership_transfer_loses_nothing(cluster, named):
     cluster.write(10)
     old = cluster.leader()
     target = cluster.followers(old)[0] if named else None
@@ -46,7 +46,7 @@ def test_leadership_is_handed_over_and_nothing_is_lost(cluster, named):
     cluster.check_nothing_lost()
 
 
-def test_a_target_that_lags_is_brought_up_to_date_first(cluster):
+def test_transfer_catches_up_lagging_target_first(cluster):
     old = cluster.leader()
     target = cluster.followers(old)[0]
     cluster.network.drop(dst=target.address, when=lambda message: bool(getattr(message, "entries", ())))
@@ -65,7 +65,7 @@ def test_a_target_that_lags_is_brought_up_to_date_first(cluster):
     assert b"meanwhile" not in target.fsm.applied
 
 
-def test_a_dead_target_ends_the_transfer_and_the_leader_goes_on(cluster):
+def test_transfer_to_unreachable_target_fails_and_leader_continues(cluster):
     old = cluster.leader()
     target = cluster.followers(old)[0]
     cluster.cut_off(target.id)
@@ -85,7 +85,7 @@ def test_a_dead_target_ends_the_transfer_and_the_leader_goes_on(cluster):
         ("n4", NotVoterError, "not a voter"),
     ],
 )
-def test_who_cannot_lead_is_refused(cluster, target, error, text):
+def test_transfer_to_ineligible_target_is_rejected(cluster, target, error, text):
     leader = cluster.leader()
     leader.raft.add_nonvoter("n4", "n4:1").result(PATIENCE)
 
@@ -95,7 +95,7 @@ def test_who_cannot_lead_is_refused(cluster, target, error, text):
     assert leader.raft.state is RaftState.LEADER
 
 
-def test_a_server_that_is_alone_has_nobody_to_hand_over_to():
+def test_only_voter_cannot_transfer_leadership():
     with (
         Cluster(["n1"], settings=config(0.05)) as made,
         pytest.raises(ConfigError, match="is the only voter"),
@@ -103,7 +103,7 @@ def test_a_server_that_is_alone_has_nobody_to_hand_over_to():
         made.start().leader().raft.leadership_transfer().result(PATIENCE)
 
 
-def test_a_follower_cannot_hand_over(cluster):
+def test_follower_cannot_transfer_leadership(cluster):
     follower = cluster.followers(cluster.leader())[0]
 
     with pytest.raises(NotLeaderError):
@@ -113,7 +113,7 @@ def test_a_follower_cannot_hand_over(cluster):
 # -- campaign --
 
 
-def test_a_server_stands_at_once_when_asked_and_its_leader_stays_with_pre_votes(cluster):
+def test_campaign_with_pre_vote_does_not_disrupt_cluster(cluster):
     leader = cluster.leader()
     follower = cluster.followers(leader)[0]
 
@@ -123,7 +123,7 @@ def test_a_server_stands_at_once_when_asked_and_its_leader_stays_with_pre_votes(
     cluster.write(1)
 
 
-def test_a_nonvoter_does_not_stand(cluster):
+def test_nonvoter_cannot_campaign(cluster):
     new = cluster.join("n4")
     with pytest.raises(NotVoterError, match="not part of a cluster yet"):
         new.raft.campaign().result(PATIENCE)
@@ -135,10 +135,10 @@ def test_a_nonvoter_does_not_stand(cluster):
         new.raft.campaign().result(PATIENCE)
 
 
-# -- proof of leadership, and reads (dissertation §6.4) --
+# -- leader verification and reads (dissertation §6.4) --
 
 
-def test_a_leader_proves_that_it_leads_and_a_follower_cannot(cluster):
+def test_verify_leader_succeeds_on_leader_and_fails_on_follower(cluster):
     leader = cluster.leader()
 
     leader.raft.verify_leader().result(PATIENCE)
@@ -147,7 +147,7 @@ def test_a_leader_proves_that_it_leads_and_a_follower_cannot(cluster):
         cluster.followers(leader)[0].raft.verify_leader().result(PATIENCE)
 
 
-def test_a_leader_that_is_cut_off_cannot_prove_it(cluster):
+def test_verify_leader_fails_on_partitioned_leader(cluster):
     leader = cluster.leader()
     cluster.cut_off(leader.id)
 
@@ -155,7 +155,7 @@ def test_a_leader_that_is_cut_off_cannot_prove_it(cluster):
         leader.raft.verify_leader().result(PATIENCE)
 
 
-def test_the_answers_of_nonvoters_prove_nothing(cluster):
+def test_verify_leader_ignores_responses_from_nonvoters(cluster):
     leader = cluster.leader()
     for id in ("n4", "n5"):
         new = cluster.join(id)
@@ -166,7 +166,7 @@ def test_the_answers_of_nonvoters_prove_nothing(cluster):
         leader.raft.verify_leader().result(PATIENCE)
 
 
-def test_a_read_sees_every_write_acknowledged_before_it_on_any_member(cluster):
+def test_read_on_any_member_sees_all_acknowledged_writes(cluster):
     new = cluster.join("n4")
     cluster.leader().raft.add_nonvoter("n4", new.address).result(PATIENCE)
     for round in range(5):
@@ -177,7 +177,7 @@ def test_a_read_sees_every_write_acknowledged_before_it_on_any_member(cluster):
             assert member.fsm.applied[-1] == cluster.acknowledged[-1], (round, member.id)
 
 
-def test_a_frozen_old_leader_answers_no_read(cluster):
+def test_partitioned_old_leader_serves_no_read(cluster):
     old = cluster.leader()
     cluster.cut_off(old.id)
 
@@ -185,7 +185,7 @@ def test_a_frozen_old_leader_answers_no_read(cluster):
         old.raft.read_index(0.3).result(PATIENCE)
 
 
-def test_a_read_goes_on_through_an_election(cluster):
+def test_read_survives_election(cluster):
     old = cluster.leader()
     follower = cluster.followers(old)[0]
     cluster.write(2)
@@ -198,7 +198,7 @@ def test_a_read_goes_on_through_an_election(cluster):
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_a_read_ends_in_time_while_nobody_answers(leads):
+def test_read_times_out_when_peers_do_not_respond(leads):
     with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0) as s:
         if leads:
             s.make_it_lead()
@@ -211,7 +211,7 @@ def test_a_read_ends_in_time_while_nobody_answers(leads):
             s.raft.read_index(timeout=0.05).result(PATIENCE)
 
 
-def test_a_read_ends_in_time_while_the_fsm_is_busy():
+def test_read_times_out_while_fsm_is_busy():
     with Cluster(["n1"], settings=config(ALONE), fsm=Gated) as cluster:
         raft = cluster.start().leader().raft
         raft.apply(b"busy")
@@ -221,7 +221,7 @@ def test_a_read_ends_in_time_while_the_fsm_is_busy():
             raft.read_index(timeout=0.2).result(PATIENCE)
 
 
-def test_a_read_with_little_time_does_not_wait_for_the_end_of_an_earlier_question():
+def test_read_with_short_timeout_does_not_wait_for_earlier_round():
     with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0) as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
@@ -235,7 +235,7 @@ def test_a_read_with_little_time_does_not_wait_for_the_end_of_an_earlier_questio
         assert not patient.done()
 
 
-def test_reads_end_with_the_server(cluster):
+def test_pending_read_fails_on_shutdown(cluster):
     follower = cluster.followers(cluster.leader())[0]
     cluster.cut_off(follower.id)
     future = follower.raft.read_index()
@@ -245,10 +245,10 @@ def test_reads_end_with_the_server(cluster):
     assert "RaftShutdownError" in type(future.exception(PATIENCE)).__name__
 
 
-# -- watching --
+# -- notifications and status --
 
 
-def test_a_subscription_tells_the_latest_change_only(cluster):
+def test_leadership_subscription_delivers_only_latest_change(cluster):
     old = cluster.leader()
     changes = old.raft.leadership_changes()
     with pytest.raises(TimeoutError):
@@ -263,7 +263,7 @@ def test_a_subscription_tells_the_latest_change_only(cluster):
     assert list(changes) in ([], [False])
 
 
-def test_observers_see_leaders_come_and_go_and_a_full_one_counts_what_it_loses(cluster):
+def test_observers_see_leader_changes_and_full_observer_counts_drops(cluster):
     leader = cluster.leader()
     follower = cluster.followers(leader)[0]
     observer = Observer(lambda seen: isinstance(seen, LeaderObservation))
@@ -281,7 +281,7 @@ def test_observers_see_leaders_come_and_go_and_a_full_one_counts_what_it_loses(c
     assert all(isinstance(seen, LeaderObservation) for seen in observer)
 
 
-def test_the_status_of_a_leader_tells_how_far_its_peers_are(cluster):
+def test_leader_status_reports_peer_progress(cluster):
     cluster.write(3)
     leader = cluster.leader()
     behind = cluster.followers(leader)[0]

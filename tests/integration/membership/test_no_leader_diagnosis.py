@@ -1,4 +1,4 @@
-"""Whoever waits for a leader in vain gets to read why, and so does who only serves and never sees an exception."""
+"""Tests that a server explains why it has no leader, in timeout errors, in its status and in its log."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.ports import free_addresses
 
 
 def why(member):
-    """What its user reads who waits for a leader, once it is more than that there is none."""
+    """Return the timeout message of ``wait_for_leader``, or an empty string if a leader is known."""
     try:
         member.raft.wait_for_leader(timeout=0.01)
     except TimeoutError as error:
@@ -29,7 +29,7 @@ def eventually_reads(member, *words):
     )
 
 
-def test_two_of_three_new_servers_name_the_address_of_the_third_and_what_came_of_asking(tmp_path):
+def test_two_of_three_new_servers_report_third_as_unreachable(tmp_path):
     with Cluster(root=tmp_path, over_tcp=True) as cluster:
         missing = cluster.members["n3"]
         cluster.start("n1", "n2")
@@ -45,17 +45,17 @@ def test_two_of_three_new_servers_name_the_address_of_the_third_and_what_came_of
         eventually(lambda: cluster.leader().raft.status().problems == (), "nothing is wrong any more")
 
 
-def test_a_slip_in_an_address_is_in_the_reason(tmp_path):
+def test_diagnosis_includes_mistyped_address(tmp_path):
     with Cluster(["n1"], root=tmp_path, over_tcp=True) as cluster:
         cluster.members["n2"] = Member("n2", "no-such-host.invalid:7000")
         cluster.start("n1")
         eventually_reads(cluster.members["n1"], "n2 (no-such-host.invalid:7000)")
 
 
-def test_a_server_that_the_cluster_does_not_know_reads_that_add_voter_is_missing(tmp_path):
+def test_server_unknown_to_cluster_suggests_add_voter(tmp_path):
     with Cluster(root=tmp_path) as cluster:
         cluster.start().write(2)
-        fourth = cluster._enrol("n4")  # it is in its own list, which it shows to nobody
+        fourth = cluster._enrol("n4")  # n4 appears only in its own initial configuration
 
         cluster.start("n4")
 
@@ -70,7 +70,7 @@ def test_a_server_that_the_cluster_does_not_know_reads_that_add_voter_is_missing
         assert fourth.raft.status().problems == ()
 
 
-def test_a_server_that_was_removed_while_it_was_down_reads_that_it_is_no_member():
+def test_server_removed_while_down_reports_that_it_is_not_a_member():
     with Cluster(["n1", "n2", "n3", "n4"], settings=config(0.2)) as cluster:
         leader = cluster.start().leader()
         gone = cluster.followers(of=leader)[0]
@@ -84,7 +84,7 @@ def test_a_server_that_was_removed_while_it_was_down_reads_that_it_is_no_member(
 
 
 @pytest.mark.parametrize("role", ["voter", "non-voter"])
-def test_who_is_left_of_a_majority_that_has_gone_names_the_others(role):
+def test_survivor_of_quorum_loss_names_unreachable_members(role):
     with Cluster(settings=config(0.2)) as cluster:
         leader = cluster.start().leader()
         left = cluster.followers(of=leader)[0]
@@ -98,7 +98,7 @@ def test_who_is_left_of_a_majority_that_has_gone_names_the_others(role):
             eventually_reads(left, f"{other.id} ({other.address}) has been unreachable")
 
 
-def test_a_leader_names_the_follower_that_is_missing_and_nothing_once_it_is_back():
+def test_leader_reports_unreachable_follower_until_it_returns():
     with Cluster() as cluster:
         leader = cluster.start().leader()
         gone = cluster.followers(of=leader)[0]
@@ -136,7 +136,7 @@ def run(tmp_path, program, addresses):
     )
 
 
-def test_a_program_that_only_serves_and_does_not_configure_logging_prints_who_is_missing(tmp_path):
+def test_unreachable_peers_are_printed_without_logging_configuration(tmp_path):
     addresses = free_addresses(3)
     with run(tmp_path, "with server('n1', home, members): sys.stdin.read()", addresses) as program:
         line = program.stderr.readline()
@@ -147,7 +147,7 @@ def test_a_program_that_only_serves_and_does_not_configure_logging_prints_who_is
     assert addresses[2] in line
 
 
-def test_three_servers_that_start_and_stop_in_the_ordinary_way_print_nothing(tmp_path):
+def test_normal_start_and_stop_prints_nothing(tmp_path):
     program = """
         servers = [server(me, home, members) for me in members]
         for raft in servers:
@@ -165,7 +165,7 @@ def test_three_servers_that_start_and_stop_in_the_ordinary_way_print_nothing(tmp
     assert printed == ""
 
 
-def test_lines_of_the_log_cannot_be_forged_by_what_a_peer_answers():
+def test_peer_response_cannot_inject_log_lines():
     from pyraft import Server, TransportError
     from pyraft.core.state.problems import Missing, _one_line
 

@@ -1,4 +1,4 @@
-"""When a majority is lost for good: ``recover_cluster``, and the files that name who is left."""
+"""Tests for ``recover_cluster`` after permanent quorum loss, and for the files that list the survivors."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ from tests.support.clusters import PATIENCE, Cluster, Recorder, config, eventual
 
 
 def recover_without_fsm(member, configuration):
-    """As ``pyraft recover`` does for whoever has only the directory."""
+    """Recover ``member`` from its stores alone, as ``pyraft recover`` does."""
     recover_members(member.id, member.store, member.store, member.snapshots, configuration)
 
 
 def recover(member, configuration, fsm=None):
-    """As an operator does on the stopped server ``member``."""
+    """Run ``recover_cluster`` on the stopped server ``member``."""
     settings = dataclasses.replace(config(0.3), local_id=member.id)
     transport = InmemTransport(InmemNetwork(), member.address)
     recover_cluster(
@@ -55,7 +55,7 @@ def recover(member, configuration, fsm=None):
 
 
 def stopped_cluster(ids=("n1", "n2", "n3"), writes=0, snapshot_after=None, **settings):
-    """A cluster whose servers have all stopped."""
+    """Return a cluster that has committed some writes and then stopped all its servers."""
     cluster = Cluster(ids, settings=config(0.3, **settings), make_snapshots=InmemSnapshotStore).start()
     cluster.leader()
     if snapshot_after is not None:
@@ -64,9 +64,9 @@ def stopped_cluster(ids=("n1", "n2", "n3"), writes=0, snapshot_after=None, **set
             eventually(lambda m=member: len(m.fsm.applied) == snapshot_after, "applied")
             member.raft.snapshot().result(PATIENCE)
     cluster.write(writes)
-    leader = cluster.leader().raft  # its own first entry may be still to come
+    leader = cluster.leader().raft  # the leader's no-op entry may still be pending
     for member in cluster.members.values():
-        # So that all logs end at the same entry: only then may it be done on several.
+        # Several servers may be recovered together only if their logs end at the same entry.
         eventually(lambda m=member: m.raft.applied_index == leader.last_index, "applied")
     cluster.stop(*cluster.members)
     return cluster
@@ -80,7 +80,7 @@ def stopped_cluster(ids=("n1", "n2", "n3"), writes=0, snapshot_after=None, **set
     [(0, None), (20, None), (20, 10), (0, 10)],
     ids=["nothing but the bootstrap", "a log", "a snapshot and a log", "a snapshot alone"],
 )
-def test_two_of_three_go_on_after_the_third_is_lost(writes, snapshot_after):
+def test_two_of_three_servers_continue_after_recovery(writes, snapshot_after):
     with stopped_cluster(writes=writes, snapshot_after=snapshot_after, trailing_logs=0) as cluster:
         left = [cluster.members["n1"], cluster.members["n2"]]
         survivors = Configuration.of_voters({member.id: member.address for member in left})
@@ -90,7 +90,7 @@ def test_two_of_three_go_on_after_the_third_is_lost(writes, snapshot_after):
             assert member.store.last_index() == 0
             assert member.snapshots.list()[0].configuration == survivors
         for member, before in zip(left, ballots, strict=True):
-            assert load_ballot(member.store).term > before.term  # so no vote of before counts any more
+            assert load_ballot(member.store).term > before.term  # so that no earlier vote counts
 
         cluster.start("n1", "n2")
 
@@ -102,7 +102,7 @@ def test_two_of_three_go_on_after_the_third_is_lost(writes, snapshot_after):
 
 @pytest.mark.parametrize("recover", [recover, recover_without_fsm])
 @pytest.mark.parametrize("snapshot_after", [None, 3])
-def test_one_server_alone_can_be_recovered_and_grows_again(recover, snapshot_after):
+def test_single_recovered_server_can_add_members(recover, snapshot_after):
     with stopped_cluster(writes=5, snapshot_after=snapshot_after, trailing_logs=0) as cluster:
         one = cluster.members["n2"]
         recover(one, Configuration.of_voters({"n2": one.address}))
@@ -117,7 +117,7 @@ def test_one_server_alone_can_be_recovered_and_grows_again(recover, snapshot_aft
 
 
 @pytest.mark.parametrize("recover", [recover, recover_without_fsm])
-def test_what_was_in_the_log_and_not_committed_counts_as_committed(recover):
+def test_recovery_treats_uncommitted_entries_as_committed(recover):
     with Cluster(settings=config(0.3), make_snapshots=InmemSnapshotStore) as cluster:
         cluster.start().write(3)
         leader = cluster.leader()
@@ -135,7 +135,7 @@ def test_what_was_in_the_log_and_not_committed_counts_as_committed(recover):
 
 
 def parts(tmp_path=None, store=None):
-    """What ``recover_cluster`` takes, of a server that has nothing."""
+    """Return the arguments of ``recover_cluster`` for a server with empty stores."""
     store = InmemStore() if store is None else store
     snapshots = InmemSnapshotStore() if tmp_path is None else FileSnapshotStore(tmp_path)
     transport = InmemTransport(InmemNetwork(), "n1.test:1")
@@ -151,7 +151,7 @@ def parts(tmp_path=None, store=None):
     ]
 
 
-def test_empty_stores_are_refused_because_it_is_probably_the_wrong_directory(tmp_path):
+def test_recovery_rejects_empty_stores_as_probably_wrong_directory(tmp_path):
     store = LMDBStore(tmp_path / "wrong")
     try:
         with pytest.raises(
@@ -172,7 +172,7 @@ def test_empty_stores_are_refused_because_it_is_probably_the_wrong_directory(tmp
         ([Server("", "a:1")], "empty ID"),
     ],
 )
-def test_members_that_cannot_work_are_refused_and_nothing_has_changed(servers, reason):
+def test_recovery_rejects_invalid_configuration_and_changes_nothing(servers, reason):
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
 
@@ -183,7 +183,7 @@ def test_members_that_cannot_work_are_refused_and_nothing_has_changed(servers, r
         cluster.check_nothing_lost()
 
 
-def test_the_stores_of_a_running_server_are_refused_and_it_goes_on():
+def test_recovery_rejects_stores_of_running_server():
     with Cluster(["n1"], settings=config(0.05), make_snapshots=InmemSnapshotStore) as cluster:
         cluster.start().write(2)
         member = cluster.members["n1"]
@@ -193,10 +193,11 @@ def test_the_stores_of_a_running_server_are_refused_and_it_goes_on():
 
         cluster.write(1)
         cluster.stop("n1")
-        recover(member, Configuration.of_voters({"n1": member.address}))  # now it may
+        # Allowed once the server has stopped.
+        recover(member, Configuration.of_voters({"n1": member.address}))
 
 
-def test_the_directory_of_a_running_server_cannot_even_be_opened(tmp_path):
+def test_directory_of_running_server_cannot_be_opened(tmp_path):
     with Cluster(["n1"], root=tmp_path, settings=config(0.05)) as cluster:
         cluster.start().write(1)
         lmdb = next(path.parent for path in tmp_path.rglob("*.mdb"))
@@ -207,8 +208,8 @@ def test_the_directory_of_a_running_server_cannot_even_be_opened(tmp_path):
         cluster.write(1)
 
 
-def test_a_directory_on_disk_is_recovered(tmp_path):
-    """What docs say to do, with what ``Raft.open`` keeps in its directory."""
+def test_on_disk_directory_can_be_recovered(tmp_path):
+    """Follows the documented procedure on a directory created by ``Raft.open``."""
     with Cluster(root=tmp_path, settings=config(0.3)) as cluster:
         cluster.start().write(5)
         for member in cluster.members.values():
@@ -228,8 +229,8 @@ def test_a_directory_on_disk_is_recovered(tmp_path):
         cluster.check_nothing_lost("n1")
 
 
-def test_the_stores_of_another_server_are_refused_by_name(tmp_path):
-    """A slip in local_id: it would be recovered into a cluster that it is no member of."""
+def test_stores_of_another_server_are_rejected_with_its_id(tmp_path):
+    """With a mistyped ``local_id``, the server would be recovered into a cluster that does not include it."""
     members = Configuration.of_voters({"n2": "n2:1"})
     LMDBStore(tmp_path, server_id="n1").close()
     transport = InmemTransport(InmemNetwork(), "n2:1")
@@ -245,7 +246,7 @@ def test_the_stores_of_another_server_are_refused_by_name(tmp_path):
                 begin()
 
 
-def test_a_store_that_keeps_no_snapshot_leaves_the_log_as_it_is():
+def test_recovery_keeps_log_if_store_discards_snapshot():
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
         member.snapshots = DiscardSnapshotStore()
@@ -262,8 +263,8 @@ class OldestFirst(FileSnapshotStore):
         return super().list()[::-1]
 
 
-def test_a_store_in_which_an_old_snapshot_comes_first_leaves_the_log_as_it_is(tmp_path):
-    """The server would start from the old one, whose members are lost."""
+def test_recovery_keeps_log_if_store_lists_old_snapshot_first(tmp_path):
+    """The server would start from the old snapshot, which lists the lost members."""
     snapshots = OldestFirst(tmp_path)
     with Cluster(
         ["n1"], settings=config(0.05, trailing_logs=100), make_snapshots=lambda: snapshots
@@ -281,16 +282,17 @@ def test_a_store_in_which_an_old_snapshot_comes_first_leaves_the_log_as_it_is(tm
 
 
 def recovered_at_an_old_snapshots_position(home, monkeypatch=None):
-    """A server recovered as the only one; a snapshot with members that are lost was there at its log's end.
+    """Return a cluster whose only server was recovered at the position of an existing snapshot.
 
-    With ``monkeypatch`` the clock was set back in between.
+    The existing snapshot lists members that are lost. If ``monkeypatch`` is given, the clock is set back
+    between the two snapshots.
     """
     snapshots = FileSnapshotStore(home)
     cluster = stopped_cluster(["n1"], writes=3)
     member = cluster.members["n1"]
     last = member.store.get_log(member.store.last_index())
     lost = Configuration.of_voters({"n1": member.address, "n2": "n2.test:1", "n3": "n3.test:1"})
-    recover(member, lost)  # writes a snapshot of all
+    recover(member, lost)  # writes a snapshot of the entire log
     before = member.snapshots.list()[0]
     with snapshots.create(
         1, last.index, last.term, lost, last.index, InmemTransport(InmemNetwork(), "n1:1")
@@ -307,16 +309,16 @@ def recovered_at_an_old_snapshots_position(home, monkeypatch=None):
     return cluster
 
 
-def test_a_recovery_counts_although_the_clock_was_set_back(tmp_path, monkeypatch):
-    """Then the new snapshot has the position of an older one that seems to be of later."""
+def test_recovery_takes_effect_after_clock_is_set_back(tmp_path, monkeypatch):
+    """The new snapshot has the same position as an older one whose timestamp is later."""
     with recovered_at_an_old_snapshots_position(tmp_path, monkeypatch) as cluster:
         cluster.start("n1")
         cluster.write(1)
         cluster.check_nothing_lost()
 
 
-def test_a_clock_before_1970_stops_nothing(tmp_path, monkeypatch):
-    """A machine without a battery may begin anywhere."""
+def test_recovery_and_snapshots_work_with_clock_before_1970(tmp_path, monkeypatch):
+    """A machine without a clock battery can boot with any date."""
     monkeypatch.setattr("time.time_ns", lambda: -5_000_000_001)
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
@@ -334,7 +336,7 @@ def test_a_clock_before_1970_stops_nothing(tmp_path, monkeypatch):
     ("file", "text"),
     [("state.bin", "may list members that no longer exist"), ("meta.json", "not the newest at its index")],
 )
-def test_a_damaged_snapshot_of_a_recovery_does_not_bring_the_lost_members_back(tmp_path, file, text):
+def test_corrupt_recovery_snapshot_does_not_bring_back_lost_members(tmp_path, file, text):
     with recovered_at_an_old_snapshots_position(tmp_path) as cluster:
         damage(tmp_path, cluster.members["n1"].snapshots.list()[0].id, file)
 
@@ -343,8 +345,8 @@ def test_a_damaged_snapshot_of_a_recovery_does_not_bring_the_lost_members_back(t
 
 
 @pytest.mark.parametrize("file", ["state.bin", "meta.json"])
-def test_a_damaged_recovery_may_be_repeated_from_a_snapshot_of_the_same_entry(tmp_path, file):
-    """Whom that names does not matter: the operator says who is left."""
+def test_corrupt_recovery_can_be_repeated_from_snapshot_at_same_index(tmp_path, file):
+    """The older snapshot's members do not matter, because the operator supplies the configuration."""
     with recovered_at_an_old_snapshots_position(tmp_path) as cluster:
         member = cluster.members["n1"]
         damage(tmp_path, member.snapshots.list()[0].id, file)
@@ -356,8 +358,8 @@ def test_a_damaged_recovery_may_be_repeated_from_a_snapshot_of_the_same_entry(tm
         cluster.check_nothing_lost()
 
 
-def test_of_two_snapshots_with_the_same_members_one_is_enough(tmp_path):
-    """As a recovery leaves them that was cut off and repeated."""
+def test_one_of_two_snapshots_with_same_members_is_enough(tmp_path):
+    """A recovery that is interrupted and repeated leaves two such snapshots."""
     with recovered_at_an_old_snapshots_position(tmp_path) as cluster:
         member = cluster.members["n1"]
         recover(member, Configuration.of_voters({"n1": member.address}))
@@ -369,8 +371,8 @@ def test_of_two_snapshots_with_the_same_members_one_is_enough(tmp_path):
 
 
 @pytest.mark.parametrize("file", ["state.bin", "meta.json"])
-def test_nobody_is_sent_a_snapshot_with_the_lost_members(tmp_path, file):
-    """A server that lacks all entries gets a new snapshot instead."""
+def test_snapshot_with_lost_members_is_never_sent(tmp_path, file):
+    """A server with an empty log receives a new snapshot instead."""
     with recovered_at_an_old_snapshots_position(tmp_path) as cluster:
         member = cluster.start("n1").leader()
         old, older = member.snapshots.list()
@@ -388,8 +390,8 @@ def test_nobody_is_sent_a_snapshot_with_the_lost_members(tmp_path, file):
         assert older.id not in sent
 
 
-def test_a_recovered_server_leads_in_a_term_that_no_lost_leader_can_have_had():
-    """One of those whom it never heard of may have written other entries at the same places."""
+def test_recovered_server_leads_in_term_no_lost_leader_can_have_used():
+    """A leader unknown to the recovered server may have written different entries at the same indexes."""
     terms = []
     for id in ("n1", "n2"):
         with stopped_cluster([id], writes=2) as cluster:
@@ -408,8 +410,8 @@ def test_a_recovered_server_leads_in_a_term_that_no_lost_leader_can_have_had():
     assert terms[0] != terms[1], "two that are recovered apart must not lead in one term either"
 
 
-def test_a_disk_that_comes_back_after_a_recovery_is_refused_and_not_mixed():
-    """It holds what a leader wrote of whom the recovered server never heard."""
+def test_old_disk_returning_after_recovery_does_not_diverge():
+    """The disk holds entries from a leader that is unknown to the recovered server."""
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
         last = member.store.get_log(member.store.last_index())
@@ -431,7 +433,7 @@ def test_a_disk_that_comes_back_after_a_recovery_is_refused_and_not_mixed():
         eventually(lambda: not old.runs or old.fsm.applied == member.fsm.applied, "refused, or the same")
 
 
-def test_a_ballot_that_is_lost_does_not_let_a_recovered_server_begin_below_its_log():
+def test_recovered_term_exceeds_log_term_when_hard_state_is_lost():
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
         term = member.store.get_log(member.store.last_index()).term
@@ -446,9 +448,9 @@ def test_a_ballot_that_is_lost_does_not_let_a_recovered_server_begin_below_its_l
 
 @pytest.fixture
 def overtaken(tmp_path):
-    """A recovered server, on whose disk there is also a snapshot of an earlier term that reaches further.
+    """A recovered server that also has a snapshot with an earlier term and a higher index.
 
-    From outside, and never committed: the cluster went on without it.
+    That snapshot comes from a user restore that was never committed, so the cluster continued without it.
     """
     snapshots = FileSnapshotStore(tmp_path)
     with stopped_cluster(["n1"], writes=3) as cluster:
@@ -467,16 +469,14 @@ def overtaken(tmp_path):
         yield cluster
 
 
-def test_a_snapshot_that_the_cluster_went_on_without_does_not_keep_a_server_from_starting(overtaken):
+def test_abandoned_snapshot_does_not_prevent_startup(overtaken):
     overtaken.start("n1")
     overtaken.write(1)
     overtaken.check_nothing_lost()
 
 
 @pytest.mark.parametrize("file", ["state.bin", "meta.json"])
-def test_a_snapshot_that_the_cluster_went_on_without_does_not_take_the_place_of_a_damaged_one(
-    overtaken, tmp_path, file
-):
+def test_abandoned_snapshot_does_not_replace_corrupt_one(overtaken, tmp_path, file):
     member = overtaken.members["n1"]
     damage(tmp_path, member.snapshots.list()[0].id, file)
 
@@ -489,7 +489,7 @@ def test_a_snapshot_that_the_cluster_went_on_without_does_not_take_the_place_of_
 @pytest.mark.parametrize(
     ("last", "is_lost"), [((3, 19), True), ((3, 20), False), ((2, 30), True), ((4, 10), False)]
 )
-def test_how_far_the_log_must_reach_is_compared_as_in_elections(tmp_path, last, is_lost):
+def test_required_log_position_is_compared_by_term_then_index(tmp_path, last, is_lost):
     snapshots = FileSnapshotStore(tmp_path)
     transport = InmemTransport(InmemNetwork(), "n1:1")
     snapshots.create(1, 20, 3, Configuration.of_voters({"n1": "n1:1"}), 1, transport).close()
@@ -498,7 +498,7 @@ def test_how_far_the_log_must_reach_is_compared_as_in_elections(tmp_path, last, 
         check_reaches(snapshots, None, LogPosition(*last), InmemStore())
 
 
-def test_a_recovery_after_which_only_a_damaged_snapshot_is_left_is_no_new_server(tmp_path):
+def test_recovered_server_with_only_corrupt_snapshot_does_not_start_as_new(tmp_path):
     snapshots = FileSnapshotStore(tmp_path)
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
@@ -521,7 +521,7 @@ class Wrong(Recorder):
 
 
 class Hasty(Recorder):
-    """Closes its sink as one closes a file, and fails half way."""
+    """An FSM whose snapshot fails halfway and closes its sink as if it were a file."""
 
     def snapshot(self):
         class Half(FSMSnapshot):
@@ -559,7 +559,7 @@ class Silent(FSMSnapshot):
         (Hasty, "cannot be encoded"),
     ],
 )
-def test_an_fsm_that_gives_no_snapshot_is_named_and_nothing_has_changed(fsm, text):
+def test_recovery_reports_failed_fsm_snapshot_and_changes_nothing(fsm, text):
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
 
@@ -571,7 +571,7 @@ def test_an_fsm_that_gives_no_snapshot_is_named_and_nothing_has_changed(fsm, tex
         cluster.check_nothing_lost()
 
 
-def test_a_captured_state_is_released():
+def test_recovery_releases_fsm_snapshot():
     Silent.released = 0
     with stopped_cluster(["n1"], writes=1) as cluster:
         member = cluster.members["n1"]
@@ -581,7 +581,7 @@ def test_a_captured_state_is_released():
     assert Silent.released == 1
 
 
-def test_an_fsm_that_keeps_configurations_is_told_those_in_the_log():
+def test_recovery_passes_logged_configurations_to_configuration_store():
     class Keeper(Recorder, ConfigurationStore):
         def store_configuration(self, index, configuration):
             told.append((index, configuration))
@@ -601,7 +601,7 @@ class OutOfMemory(Recorder):
 
 
 class Refusing(Recorder):
-    """Answers some commands with an error, as FSMs may."""
+    """An FSM that returns an error for some commands, which is allowed."""
 
     def apply(self, log):
         if log.data.startswith(b"command 2"):
@@ -609,7 +609,7 @@ class Refusing(Recorder):
         return super().apply(log)
 
 
-def test_an_error_of_a_command_is_its_result_and_one_of_this_server_ends_the_recovery():
+def test_recovery_ignores_command_errors_and_aborts_on_fatal_errors():
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
         survivors = Configuration.of_voters({"n1": member.address})
@@ -623,7 +623,7 @@ def test_an_error_of_a_command_is_its_result_and_one_of_this_server_ends_the_rec
 
 
 class Batches(BatchingFSM, Recorder):
-    """Takes batches, and answers the second command as it is told."""
+    """A batching FSM that returns the given result for every command, or calls it with the batch."""
 
     def __init__(self, answer):
         super().__init__()
@@ -643,7 +643,7 @@ def locked(logs):
 
 
 @pytest.mark.parametrize("answer", [locked, lambda logs: [], MemoryError()])
-def test_a_batch_that_would_stop_a_server_ends_the_recovery_and_nothing_has_changed(answer):
+def test_fatal_batch_aborts_recovery_and_changes_nothing(answer):
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
 
@@ -654,7 +654,7 @@ def test_a_batch_that_would_stop_a_server_ends_the_recovery_and_nothing_has_chan
         assert member.snapshots.list() == []
 
 
-def test_an_interrupt_while_the_log_is_applied_is_one():
+def test_keyboard_interrupt_during_log_replay_propagates():
     class Interrupted(Recorder):
         def apply(self, log):
             raise KeyboardInterrupt
@@ -664,14 +664,14 @@ def test_an_interrupt_while_the_log_is_applied_is_one():
 
 
 def damage(directory, id, file="state.bin"):
-    """Flip a byte of the snapshot ``id``."""
+    """Flip one bit in a file of the snapshot ``id``."""
     path = directory / "snapshots" / id / file
     data = bytearray(path.read_bytes())
     data[0] ^= 1
     path.write_bytes(bytes(data))
 
 
-def test_a_damaged_newest_snapshot_falls_back_to_the_one_before(tmp_path):
+def test_recovery_falls_back_to_previous_snapshot_if_newest_is_corrupt(tmp_path):
     snapshots = FileSnapshotStore(tmp_path, retain=2)
     with Cluster(
         ["n1"], settings=config(0.05, trailing_logs=100), make_snapshots=lambda: snapshots
@@ -692,9 +692,7 @@ def test_a_damaged_newest_snapshot_falls_back_to_the_one_before(tmp_path):
 
 
 @pytest.mark.parametrize("file", ["state.bin", "meta.json"])
-def test_a_log_that_ends_before_a_damaged_snapshot_is_refused_because_the_state_between_is_lost(
-    tmp_path, file
-):
+def test_recovery_fails_if_log_does_not_cover_corrupt_snapshot(tmp_path, file):
     snapshots = FileSnapshotStore(tmp_path, retain=2)
     with Cluster(["n1"], settings=config(0.05, trailing_logs=0), make_snapshots=lambda: snapshots) as cluster:
         cluster.start()
@@ -704,7 +702,7 @@ def test_a_log_that_ends_before_a_damaged_snapshot_is_refused_because_the_state_
         member = cluster.members["n1"]
         eventually(lambda: member.store.last_index() == 0, "the log is cut")
         cluster.stop("n1")
-        if file == "meta.json":  # then the store does not even list it
+        if file == "meta.json":  # the store then does not list the snapshot at all
             next(tmp_path.rglob(f"{snapshots.list()[0].id}/meta.json")).write_text("{")
         else:
             damage(tmp_path, snapshots.list()[0].id)
@@ -715,7 +713,7 @@ def test_a_log_that_ends_before_a_damaged_snapshot_is_refused_because_the_state_
             cluster.start("n1")
 
 
-def test_when_no_snapshot_can_be_read_the_recovery_is_refused(tmp_path):
+def test_recovery_fails_if_no_snapshot_is_readable(tmp_path):
     snapshots = FileSnapshotStore(tmp_path, retain=2)
     with Cluster(["n1"], settings=config(0.05, trailing_logs=0), make_snapshots=lambda: snapshots) as cluster:
         cluster.start().write(3)
@@ -728,8 +726,8 @@ def test_when_no_snapshot_can_be_read_the_recovery_is_refused(tmp_path):
             recover(member, Configuration.of_voters({"n1": member.address}))
 
 
-def test_a_log_that_still_has_its_first_entry_needs_no_snapshot(tmp_path):
-    """Else the only server of a young cluster would be cleared for one bit, with the whole log in it."""
+def test_uncompacted_log_needs_no_snapshot(tmp_path):
+    """Otherwise one flipped bit would force wiping the only server of a cluster whose log is complete."""
     snapshots = FileSnapshotStore(tmp_path)
     with Cluster(["n1"], settings=config(0.05), make_snapshots=lambda: snapshots) as cluster:
         cluster.start().write(3)
@@ -747,7 +745,7 @@ def test_a_log_that_still_has_its_first_entry_needs_no_snapshot(tmp_path):
         cluster.check_nothing_lost()
 
 
-def test_it_needs_that_of_a_recovery_which_alone_names_the_members(tmp_path):
+def test_uncompacted_log_still_needs_recovery_snapshot_for_its_members(tmp_path):
     snapshots = FileSnapshotStore(tmp_path)
     with Cluster(["n1"], settings=config(0.05), make_snapshots=lambda: snapshots) as cluster:
         cluster.start().write(3)
@@ -761,7 +759,7 @@ def test_it_needs_that_of_a_recovery_which_alone_names_the_members(tmp_path):
 
 
 def recover_halfway(member, configuration):
-    """The snapshot is there, and so is the log."""
+    """Interrupt a recovery after it writes the snapshot and before it deletes the log."""
 
     def crash(first, last):
         raise OSError("power cut")
@@ -771,7 +769,7 @@ def recover_halfway(member, configuration):
         recover(member, configuration)
 
 
-def test_a_crash_between_snapshot_and_log_is_made_good_by_doing_it_again():
+def test_recovery_can_be_repeated_after_crash_before_log_deletion():
     with stopped_cluster(["n1"], writes=5) as cluster:
         member = cluster.members["n1"]
         survivors = Configuration.of_voters({"n1": member.address})
@@ -789,7 +787,7 @@ def has_just_come(member):
     member.store.set(BALLOT_KEY, encode_ballot(dataclasses.replace(ballot, newborn=newborn)))
 
 
-def test_a_stable_store_that_fails_at_the_end_is_a_storage_error_and_recovering_again_works(monkeypatch):
+def test_stable_store_failure_is_storage_error_and_recovery_can_be_repeated(monkeypatch):
     with stopped_cluster(writes=5) as cluster:
         member = cluster.members["n2"]
         has_just_come(member)
@@ -808,7 +806,7 @@ def test_a_stable_store_that_fails_at_the_end_is_a_storage_error_and_recovering_
         assert cluster.leader() is member
 
 
-def test_a_survivor_that_had_just_come_leads_once_it_is_recovered():
+def test_survivor_that_was_catching_up_leads_after_recovery():
     with stopped_cluster(writes=5) as cluster:
         member = cluster.members["n2"]
         has_just_come(member)
@@ -820,7 +818,7 @@ def test_a_survivor_that_had_just_come_leads_once_it_is_recovered():
 
 
 def recovered(cluster, id, last):
-    """The parts of a server whose log ended at ``last``; what follows entry 10 reached nobody else."""
+    """Recover ``id`` from a log that ends at ``last``. No other server has the entries after index 10."""
     member = cluster.members[id]
     member.store, member.snapshots = InmemStore(), InmemSnapshotStore()
     first = Log(1, 1, LogType.CONFIGURATION, encode_configuration(Configuration.of_voters({"n9": "n9"})))
@@ -829,15 +827,15 @@ def recovered(cluster, id, last):
     recover(member, Configuration.of_voters(cluster.addresses))
 
 
-def test_of_survivors_that_were_recovered_with_different_logs_one_stops_and_is_counted_for_nothing():
-    """That is no way to recover a cluster, but nothing that is acknowledged may be lost."""
+def test_survivor_recovered_with_different_log_stops_and_is_not_counted():
+    """This is an incorrect way to recover a cluster, but no acknowledged write may be lost."""
     with Cluster(settings=config(2.0, trailing_logs=0)) as cluster:
         for id, last in (("n1", 10), ("n2", 10), ("n3", 14)):
             recovered(cluster, id, last)
-        cluster.start("n2", "n1")  # n1 has the later term, and stands first
+        cluster.start("n2", "n1")  # n1 has the later term and campaigns first
         leader = cluster.leader()
         cluster.write(1, among=["n1", "n2"])
-        assert leader.store.last_index() < 14  # still shorter than what n3 stands on
+        assert leader.store.last_index() < 14  # still below the index of n3's snapshot
 
         cluster.start("n3")
 
@@ -847,11 +845,11 @@ def test_of_survivors_that_were_recovered_with_different_logs_one_stops_and_is_c
         assert leader.raft.status().peers["n3"].match <= 10
         assert cluster.members["n3"].fsm.applied == [
             b"old %d" % n for n in range(2, 15)
-        ]  # and nothing mixed up
+        ]  # the two histories are not mixed
         cluster.write(3, among=["n1", "n2"])
 
 
-# -- the files ---------------------------------------------------------------------------------
+# -- member files --
 
 
 def written(tmp_path, content):
@@ -860,7 +858,7 @@ def written(tmp_path, content):
     return path
 
 
-def test_a_list_of_addresses_names_voters(tmp_path):
+def test_peers_file_lists_voters_by_address(tmp_path):
     path = written(tmp_path, ["10.0.0.1:7000", "10.0.0.2:7000"])
 
     assert read_peers_json(path) == Configuration.of_voters(
@@ -869,7 +867,7 @@ def test_a_list_of_addresses_names_voters(tmp_path):
     assert read_peers_json(str(path)) == read_peers_json(path)
 
 
-def test_a_list_of_servers_says_who_votes(tmp_path):
+def test_config_file_specifies_suffrage(tmp_path):
     path = written(
         tmp_path,
         [
@@ -900,7 +898,7 @@ BAD_FOR_BOTH = [
 
 @pytest.mark.parametrize("read", [read_peers_json, read_config_json])
 @pytest.mark.parametrize(("content", "reason"), BAD_FOR_BOTH)
-def test_a_file_that_is_something_else_is_refused_by_name(tmp_path, read, content, reason):
+def test_malformed_file_is_rejected_with_its_path(tmp_path, read, content, reason):
     path = written(tmp_path, content)
 
     with pytest.raises(ConfigError, match=reason) as refused:
@@ -926,7 +924,7 @@ def test_a_file_that_is_something_else_is_refused_by_name(tmp_path, read, conten
         (["a:1"], "expected a server"),
     ],
 )
-def test_a_list_of_servers_that_cannot_work_is_refused_with_its_reason(tmp_path, members, reason):
+def test_invalid_config_file_is_rejected_with_reason(tmp_path, members, reason):
     path = written(tmp_path, members)
 
     with pytest.raises(ConfigError, match=reason) as refused:
@@ -943,13 +941,13 @@ def test_a_list_of_servers_that_cannot_work_is_refused_with_its_reason(tmp_path,
         ([{"id": "n1", "address": "a"}], "expected a list of addr"),
     ],
 )
-def test_a_list_of_addresses_that_cannot_work_is_refused_with_its_reason(tmp_path, addresses, reason):
+def test_invalid_peers_file_is_rejected_with_reason(tmp_path, addresses, reason):
     with pytest.raises(ConfigError, match=reason):
         read_peers_json(written(tmp_path, addresses))
 
 
 @pytest.mark.parametrize("read", [read_peers_json, read_config_json])
-def test_a_file_that_is_not_there_is_refused_by_name(tmp_path, read):
+def test_missing_or_unreadable_file_is_rejected_with_its_path(tmp_path, read):
     with pytest.raises(ConfigError, match="failed to read .*nowhere.json"):
         read(tmp_path / "nowhere.json")
     with pytest.raises(ConfigError, match="failed to read"):
@@ -960,10 +958,10 @@ def test_a_file_that_is_not_there_is_refused_by_name(tmp_path, read):
         read(path)
 
 
-def test_a_file_brings_a_lost_cluster_back(tmp_path):
-    """hashicorp's recovery by peers.json, onto addresses that are all new."""
+def test_config_file_recovers_lost_cluster(tmp_path):
+    """Follows hashicorp/raft's peers.json recovery, with a new address for every server."""
     with stopped_cluster(writes=10, snapshot_after=3) as cluster:
-        assert cluster.network  # for its names
+        assert cluster.network  # in-memory network, so any name is a valid address
         for id in ("n1", "n2"):
             cluster.members[id].address = f"{id}.new:1"
         path = written(tmp_path, [{"id": id, "address": cluster.members[id].address} for id in ("n1", "n2")])
