@@ -1,4 +1,4 @@
-"""Backups of a running cluster, and back."""
+"""Tests for backing up a running cluster and restoring the backup."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def alone():
         yield made
 
 
-def test_every_member_of_an_idle_cluster_writes_the_same_backup_and_a_leader_takes_it(tmp_path):
+def test_idle_members_write_identical_backups_that_leader_can_restore(tmp_path):
     with Cluster(settings=config(1.0), make_snapshots=InmemSnapshotStore) as cluster:
         cluster.start().write(3)
         leader = cluster.leader()
@@ -46,7 +46,7 @@ def test_every_member_of_an_idle_cluster_writes_the_same_backup_and_a_leader_tak
             eventually(lambda m=member: m.fsm.applied == before, "all have the state of the backup")
 
 
-def test_a_backup_goes_into_an_open_file_and_comes_from_one(alone):
+def test_backup_and_restore_accept_open_files(alone):
     raft, file = alone.leader().raft, io.BytesIO(b"")
     future = raft.backup(file)
 
@@ -59,19 +59,19 @@ def test_a_backup_goes_into_an_open_file_and_comes_from_one(alone):
     assert len(alone.leader().fsm.applied) == 3
 
 
-def test_an_open_file_has_everything_when_the_backup_is_said_to_be_written(alone, tmp_path):
+def test_open_file_is_flushed_before_backup_completes(alone, tmp_path):
     raft = alone.leader().raft
     with (tmp_path / "backup").open("wb") as file:
         raft.backup(file).result(PATIENCE)
         assert check_backup(tmp_path / "backup")
     with open("/dev/full", "wb") as full:
         assert "No space left" in str(raft.backup(full).exception(PATIENCE))
-        with contextlib.suppress(OSError):  # what is in its buffer has no room either
+        with contextlib.suppress(OSError):  # flushing the buffer on close fails too
             full.close()
 
 
 class OneWay(io.RawIOBase):
-    """A pipe."""
+    """A non-seekable stream, like a pipe."""
 
     def __init__(self, data):
         self._data = io.BytesIO(data)
@@ -84,7 +84,7 @@ class OneWay(io.RawIOBase):
 
 
 @pytest.mark.parametrize("make", [io.BytesIO, OneWay], ids=["file", "pipe"])
-def test_a_damaged_backup_is_refused_before_anything_happens(alone, make):
+def test_corrupt_backup_is_rejected_before_anything_changes(alone, make):
     leader, file = alone.leader(), io.BytesIO()
     leader.raft.backup(file).result(PATIENCE)
     whole = file.getvalue()
@@ -102,7 +102,7 @@ def test_a_damaged_backup_is_refused_before_anything_happens(alone, make):
 
 
 @pytest.mark.parametrize("name", ["missing", "."])
-def test_a_path_that_is_no_file_is_said_so(alone, tmp_path, name):
+def test_invalid_backup_path_is_rejected(alone, tmp_path, name):
     raft = alone.leader().raft
     with pytest.raises(ConfigError, match="cannot open the backup"):
         raft.restore(tmp_path / name).result(PATIENCE)
@@ -113,7 +113,7 @@ def test_a_path_that_is_no_file_is_said_so(alone, tmp_path, name):
             raft.backup(nonsense)
 
 
-def test_a_backup_that_cannot_be_written_is_an_error_and_the_server_goes_on(alone, tmp_path):
+def test_unwritable_backup_fails_and_server_continues(alone, tmp_path):
     raft = alone.leader().raft
     for target in (tmp_path, tmp_path / "missing" / "backup", io.StringIO(), io.BufferedReader(io.BytesIO())):
         with pytest.raises((SnapshotFailedError, ConfigError)):
@@ -133,7 +133,7 @@ class Hanging(io.BytesIO):
         return super().write(data)
 
 
-def test_a_file_that_hangs_keeps_neither_snapshots_nor_the_end(alone):
+def test_blocked_backup_file_does_not_hang_snapshots_or_shutdown(alone):
     raft, file = alone.leader().raft, Hanging()
     future = raft.backup(file)
     assert file.inside.wait(PATIENCE)
@@ -148,7 +148,7 @@ def test_a_file_that_hangs_keeps_neither_snapshots_nor_the_end(alone):
     file.let_go.set()
 
 
-def test_a_backup_is_written_by_a_server_on_disk(tmp_path):
+def test_on_disk_server_can_back_up_and_restore(tmp_path):
     with Cluster(["n1"], root=tmp_path, settings=config(ALONE)) as cluster:
         cluster.start().write(3)
         raft = cluster.leader().raft

@@ -1,4 +1,4 @@
-"""The folder of the snapshots is another cluster's: disks were mounted the wrong way round, or a backup put there."""
+"""Tests for a snapshot directory that belongs to another cluster, such as after swapped mounts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.clusters import ALONE, PATIENCE, Recorder, config
 
 
 def start(directory, fsm):
-    """Open a server that is a cluster by itself."""
+    """Open a single-server cluster."""
     transport = InmemTransport(InmemNetwork(), "n1:1")
     return Raft.open(
         directory, id="n1", fsm=fsm, transport=transport, bootstrap={"n1": "n1:1"}, config=config(ALONE)
@@ -27,7 +27,7 @@ def write(directory, commands):
 
 
 @pytest.mark.parametrize("others", [3, 5, 40], ids=["shorter", "equal", "longer than the whole log"])
-def test_another_clusters_snapshots_do_not_take_the_place_of_the_state(tmp_path, others):
+def test_foreign_snapshots_do_not_replace_state(tmp_path, others):
     ours = [b"ours %d" % number for number in range(5)]
     write(tmp_path / "ours", ours)
     write(tmp_path / "others", [b"theirs"] * others)

@@ -1,4 +1,4 @@
-"""An operator gives Raft.restore what is no backup of this program: nothing happens, and the server leads on."""
+"""Tests that ``Raft.restore`` changes nothing, and the leader continues, if the FSM cannot read the backup."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.clusters import ALONE, PATIENCE, Cluster, config, eventually
 
 
 class Jobs(FSM):
-    """Reads its state key by key, so that a wrong one is found when half of the old state is gone."""
+    """An FSM that restores key by key, so it detects an invalid backup only after discarding the old state."""
 
     version = 2
 
@@ -50,7 +50,7 @@ class Captured(FSMSnapshot):
 
 
 class LargeJobs(Jobs):
-    """Writes its state piece by piece."""
+    """An FSM that writes its snapshot in small chunks."""
 
     def __init__(self):
         super().__init__()
@@ -82,7 +82,7 @@ def put(raft, **jobs):
 
 
 @pytest.mark.parametrize("state", WRONG.values(), ids=WRONG)
-def test_a_backup_that_the_state_machine_cannot_read_changes_nothing(tmp_path, state):
+def test_backup_that_fsm_cannot_read_changes_nothing(tmp_path, state):
     def open_it(jobs):
         transport = InmemTransport(InmemNetwork(), "n1.test:1")
         settings = config(ALONE)
@@ -108,7 +108,7 @@ def test_a_backup_that_the_state_machine_cannot_read_changes_nothing(tmp_path, s
 
 @pytest.mark.parametrize("make", [InmemSnapshotStore, None], ids=["memory", "files"])
 @pytest.mark.parametrize("jobs", [Jobs, LargeJobs])
-def test_who_tries_it_again_does_not_take_the_majority_away(tmp_path, make, jobs):
+def test_repeated_invalid_restores_do_not_cost_quorum(tmp_path, make, jobs):
     stores = iter(range(9))
     make = make or (lambda: FileSnapshotStore(tmp_path / str(next(stores))))
     with Cluster(settings=config(1.0), fsm=jobs, make_snapshots=make) as cluster:
@@ -131,7 +131,7 @@ def test_who_tries_it_again_does_not_take_the_majority_away(tmp_path, make, jobs
 
 
 class PlainSink(SnapshotSink):
-    """What a store of the user's own had to have before it could give back what it was writing."""
+    """A custom sink with only the original interface, which cannot read back what it is writing."""
 
     def __init__(self, sink):
         self._sink = sink
@@ -155,7 +155,7 @@ class PlainStore(InmemSnapshotStore):
         return PlainSink(super().create(*args))
 
 
-def test_stores_of_the_users_own_do_not_need_to_know_of_it():
+def test_invalid_backup_is_rolled_back_with_basic_custom_store():
     with Cluster(["n1"], settings=config(ALONE), fsm=LargeJobs, make_snapshots=PlainStore) as cluster:
         leader = cluster.start().leader()
         put(leader.raft, old=1)
@@ -166,8 +166,8 @@ def test_stores_of_the_users_own_do_not_need_to_know_of_it():
         assert leader.fsm.jobs == {"backup": "of yesterday", "more": 1}
 
 
-def test_a_state_machine_that_cannot_even_write_its_state_can_be_given_a_good_one():
-    """That may be why somebody restores a backup.  With a wrong one there is no way back, but at the next start."""
+def test_fsm_that_cannot_snapshot_can_restore_valid_backup():
+    """A broken FSM may be the reason for the restore. An invalid backup is then undone only by a restart."""
 
     class Broken(Jobs):
         def snapshot(self):
@@ -185,7 +185,7 @@ def test_a_state_machine_that_cannot_even_write_its_state_can_be_given_a_good_on
         eventually(lambda: cluster.leader().fsm.jobs.get("new"), "it has its state again")
 
 
-def test_commands_that_were_on_their_way_are_applied_to_the_old_state():
+def test_in_flight_commands_are_applied_to_old_state():
     with Cluster(["n1"], settings=config(ALONE), fsm=Jobs, make_snapshots=InmemSnapshotStore) as cluster:
         leader = cluster.start().leader()
         futures = [leader.raft.apply(json.dumps({f"k{number}": number}).encode()) for number in range(300)]

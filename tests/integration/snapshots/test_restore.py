@@ -1,4 +1,4 @@
-"""A snapshot from outside replaces the state of the whole cluster."""
+"""Tests for user restores, which replace the state of the entire cluster with an external snapshot."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ from tests.support.clusters import ALONE, PATIENCE, Cluster, Recorder, config, e
 def cluster():
     with Cluster(settings=config(2.0), make_snapshots=InmemSnapshotStore) as made:
         made.start()
-        made.leader().raft.read_index().result(PATIENCE)  # before its first commit it refuses to restore
+        made.leader().raft.read_index().result(PATIENCE)  # a leader rejects restores before its first commit
         yield made
 
 
 def outside(state=b"from\noutside"):
-    """A snapshot of another cluster: its description and its bytes."""
+    """Return the metadata and a reader for a snapshot of another cluster."""
     with Cluster(["x1"], settings=config(0.05), make_snapshots=InmemSnapshotStore) as other:
         other.start().write(2)
         taken = other.leader().raft.snapshot()
@@ -46,7 +46,7 @@ def outside(state=b"from\noutside"):
     return replace(meta, size=len(state)), io.BytesIO(state)
 
 
-def test_every_server_gets_the_state_and_goes_on_from_there(cluster):
+def test_every_server_receives_restored_state_and_continues(cluster):
     cluster.write(5)
     leader = cluster.leader()
     before = leader.raft.get_configuration().configuration
@@ -59,7 +59,7 @@ def test_every_server_gets_the_state_and_goes_on_from_there(cluster):
     assert leader.raft.get_configuration().configuration == before
 
 
-def test_what_was_restored_survives_a_restart_of_everything(cluster):
+def test_restored_state_survives_full_cluster_restart(cluster):
     cluster.write(5)
     leader = cluster.leader()
     leader.raft.restore(*outside()).result(PATIENCE)
@@ -75,7 +75,7 @@ def test_what_was_restored_survives_a_restart_of_everything(cluster):
         assert member.fsm.applied[:2] == [b"from", b"outside"]
 
 
-def test_commands_in_flight_are_aborted_and_their_outcome_is_open(cluster):
+def test_restore_aborts_in_flight_commands_with_unknown_outcome(cluster):
     leader = cluster.leader()
     cluster.write(1)
     cluster.lose_entries()
@@ -93,8 +93,8 @@ def test_commands_in_flight_are_aborted_and_their_outcome_is_open(cluster):
         assert b"in flight" not in member.fsm.applied
 
 
-def test_a_server_on_its_way_out_is_sent_nothing_more():
-    """It would get what the restore took back, and perhaps be told that it is committed."""
+def test_restore_stops_replication_to_removed_server():
+    """The removed server would receive entries that the restore discarded, possibly marked as committed."""
     with Cluster(settings=config(PATIENCE), make_snapshots=InmemSnapshotStore) as cluster:
         leader = cluster.start().leader()
         gone, other = cluster.followers(leader)
@@ -121,7 +121,7 @@ def sending_to(id):
         (lambda meta, data: (meta, Failing()), "failed to read the snapshot after 0 bytes"),
     ],
 )
-def test_a_reader_that_ends_early_or_fails_changes_nothing(cluster, change, text):
+def test_short_or_failing_reader_changes_nothing(cluster, change, text):
     cluster.write(3)
     leader = cluster.leader()
 
@@ -138,7 +138,7 @@ class Failing(io.BytesIO):
         raise OSError("the tape is gone")
 
 
-def test_a_reader_that_takes_too_long_changes_nothing(cluster):
+def test_restore_timeout_changes_nothing(cluster):
     with pytest.raises(EnqueueTimeoutError, match="Nothing was changed"):
         cluster.leader().raft.restore(*outside(), timeout=0.0).result(PATIENCE)
 
@@ -146,14 +146,14 @@ def test_a_reader_that_takes_too_long_changes_nothing(cluster):
     cluster.check_nothing_lost()
 
 
-def test_only_a_leader_restores(cluster):
+def test_follower_rejects_restore(cluster):
     follower = cluster.followers(cluster.leader())[0]
 
     with pytest.raises(NotLeaderError):
         follower.raft.restore(*outside()).result(PATIENCE)
 
 
-def test_an_uncommitted_configuration_comes_first(cluster):
+def test_restore_is_rejected_while_configuration_is_uncommitted(cluster):
     leader = cluster.leader()
     cluster.write(1)
     cluster.lose_entries()
@@ -165,12 +165,12 @@ def test_an_uncommitted_configuration_comes_first(cluster):
 
 
 @pytest.mark.parametrize("arguments", [(None, io.BytesIO()), ("meta", "reader")])
-def test_nonsense_is_refused(cluster, arguments):
+def test_restore_rejects_invalid_arguments(cluster, arguments):
     with pytest.raises(ConfigError, match="a SnapshotMeta and a binary reader"):
         cluster.leader().raft.restore(*arguments)
 
 
-def test_a_restore_ends_with_the_server():
+def test_restore_fails_after_shutdown():
     class Stuck(Recorder):
         pass
 
@@ -182,10 +182,10 @@ def test_a_restore_ends_with_the_server():
             raft.restore(*outside()).result(PATIENCE)
 
 
-# ── readers and disks that do not do what they should ──
+# -- misbehaving readers and disks --
 
 
-def test_a_reader_of_text_is_refused_and_the_leader_goes_on(cluster):
+def test_text_reader_is_rejected_and_leader_continues(cluster):
     meta, _ = outside()
     with pytest.raises(SnapshotFailedError, match="binary mode"):
         cluster.leader().raft.restore(meta, io.StringIO("from\noutside")).result(PATIENCE)
@@ -195,7 +195,7 @@ def test_a_reader_of_text_is_refused_and_the_leader_goes_on(cluster):
 
 
 class Stuck(io.BytesIO):
-    """A reader that gives nothing until it is let go."""
+    """A reader that blocks until it is released."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -214,7 +214,7 @@ def stuck():
     reader.let_go.set()
 
 
-def test_commands_wait_for_a_reader_that_never_returns_no_longer_than_the_caller_allowed(cluster, stuck):
+def test_blocked_reader_delays_commands_only_until_restore_timeout(cluster, stuck):
     leader = cluster.leader()
 
     restored = leader.raft.restore(outside()[0], stuck, timeout=0.1)
@@ -228,7 +228,7 @@ def test_commands_wait_for_a_reader_that_never_returns_no_longer_than_the_caller
     cluster.check_nothing_lost()
 
 
-def test_a_reader_that_never_returns_keeps_nobody_waiting_after_the_end(stuck):
+def test_shutdown_fails_restore_with_blocked_reader(stuck):
     with Cluster(["n1"], settings=config(0.05), make_snapshots=InmemSnapshotStore) as made:
         raft = made.start().leader().raft
         restored = raft.restore(outside()[0], stuck)
@@ -240,7 +240,7 @@ def test_a_reader_that_never_returns_keeps_nobody_waiting_after_the_end(stuck):
             restored.result(PATIENCE)
 
 
-def test_leadership_is_not_handed_over_meanwhile(cluster, stuck):
+def test_leadership_transfer_is_rejected_during_restore(cluster, stuck):
     leader = cluster.leader()
     restored = leader.raft.restore(outside()[0], stuck)
     stuck.reading.wait(PATIENCE)
@@ -254,7 +254,7 @@ def test_leadership_is_not_handed_over_meanwhile(cluster, stuck):
 
 
 @pytest.mark.parametrize("index", [-1, 2**64 - 1, 1.5])
-def test_an_index_behind_which_there_is_no_room_is_refused(cluster, index):
+def test_restore_rejects_out_of_range_index(cluster, index):
     meta, data = outside()
 
     with pytest.raises(ConfigError, match="index must be an integer between 0 and"):
@@ -262,13 +262,13 @@ def test_an_index_behind_which_there_is_no_room_is_refused(cluster, index):
 
 
 class FailingSnapshots(InmemSnapshotStore):
-    """Raises ``error`` where ``fails_at`` says."""
+    """A snapshot store that raises ``error`` in the method named by ``fails_at``."""
 
     fails_at = ""
     error: Exception = OSError("the disk is on fire")
 
     def meanwhile(self):
-        """What happens while a snapshot from outside is flushed."""
+        """Do nothing. Tests replace this hook, which runs while a user snapshot is flushed."""
 
     def create(self, *args):
         if self.fails_at == "create":
@@ -295,7 +295,7 @@ class FailingSink(SnapshotSink):
 
     def close(self):
         if self._store.fails_at == "close":
-            self._sink.close()  # it may be there all the same
+            self._sink.close()  # the snapshot may be on disk despite the error
             raise self._store.error
         self._sink.close()
 
@@ -314,7 +314,7 @@ def alone():
 
 
 @pytest.mark.parametrize("where", ["create", "write"])
-def test_a_store_that_cannot_take_the_bytes_changes_nothing(alone, where):
+def test_snapshot_store_write_failure_changes_nothing(alone, where):
     alone.write(2)
     leader = alone.leader()
     leader.snapshots.fails_at = where
@@ -326,8 +326,8 @@ def test_a_store_that_cannot_take_the_bytes_changes_nothing(alone, where):
     alone.check_nothing_lost()
 
 
-def test_a_snapshot_that_may_be_on_the_disk_or_not_stops_the_leader(alone):
-    """Else it would write entries where the snapshot stands, and take both for the same at its next start."""
+def test_leader_stops_if_snapshot_may_or_may_not_be_on_disk(alone):
+    """Otherwise the leader would append entries at the snapshot's index and confuse the two on restart."""
     alone.write(2)
     leader = alone.leader()
     leader.snapshots.fails_at = "close"
@@ -339,7 +339,7 @@ def test_a_snapshot_that_may_be_on_the_disk_or_not_stops_the_leader(alone):
     assert isinstance(leader.raft.failure, StorageError)
 
 
-def test_a_disk_without_room_changes_nothing(alone):
+def test_restore_on_full_disk_changes_nothing(alone):
     alone.write(2)
     leader = alone.leader()
     leader.snapshots.fails_at, leader.snapshots.error = "close", StoreFullError("no room")
@@ -351,7 +351,7 @@ def test_a_disk_without_room_changes_nothing(alone):
     alone.check_nothing_lost()
 
 
-def test_a_log_that_cannot_be_dropped_leaves_nobody_waiting(alone):
+def test_failed_log_deletion_fails_restore_and_stops_leader(alone):
     alone.write(2)
     leader = alone.leader()
 
@@ -365,7 +365,7 @@ def test_a_log_that_cannot_be_dropped_leaves_nobody_waiting(alone):
     assert leader.raft.wait_stopped(PATIENCE)
 
 
-def test_nobody_reads_the_new_state_before_a_majority_has_it(cluster):
+def test_restored_state_is_not_readable_until_quorum_has_it(cluster):
     leader = cluster.leader()
     cluster.write(1)
     cluster.network.drop(when=lambda message: isinstance(message, InstallSnapshotRequest))
@@ -380,11 +380,11 @@ def test_nobody_reads_the_new_state_before_a_majority_has_it(cluster):
     assert leader.raft.read_index(PATIENCE).result(PATIENCE) > 0
 
 
-# ── a server that is a cluster by itself: nobody else has what its log holds ──
+# -- single-server clusters, where no other server has a copy of the log --
 
 
 def open_alone(directory, fsm):
-    """A server on disk whose log begins with its newest snapshot."""
+    """Open an on-disk single-server cluster that keeps no log entries behind its newest snapshot."""
     return Raft.open(
         str(directory),
         id="n1",
@@ -395,8 +395,8 @@ def open_alone(directory, fsm):
     )
 
 
-def test_the_only_server_stops_while_its_fsm_reads_the_new_state(tmp_path):
-    """Nothing is on its disk yet, so it starts with what it had."""
+def test_shutdown_during_fsm_restore_keeps_old_state(tmp_path):
+    """The new snapshot is not on disk yet, so the server restarts with its old state."""
     reading, go_on = threading.Event(), threading.Event()
 
     class Slow(Recorder):
@@ -426,7 +426,7 @@ def test_the_only_server_stops_while_its_fsm_reads_the_new_state(tmp_path):
         assert fsm.applied == [b"old", b"new"]
 
 
-def test_a_store_that_keeps_nothing_is_no_place_for_a_snapshot_from_outside():
+def test_restore_into_discarding_snapshot_store_is_rejected():
     with Cluster(["n1"], settings=config(ALONE), make_snapshots=DiscardSnapshotStore) as alone:
         alone.start().write(2)
 
@@ -437,11 +437,11 @@ def test_a_store_that_keeps_nothing_is_no_place_for_a_snapshot_from_outside():
         alone.check_nothing_lost()
 
 
-# ── what takes long, and leaders that are none any more ──
+# -- slow restores and lost leadership --
 
 
-def test_the_bytes_become_durable_on_the_thread_that_writes_them(alone):
-    """The main thread would miss its heartbeats meanwhile, and the cluster elect another leader."""
+def test_restored_snapshot_is_flushed_on_snapshot_thread(alone):
+    """Flushing on the main thread would delay heartbeats, and the cluster would elect another leader."""
     alone.write(1)
     leader = alone.leader()
 
@@ -450,7 +450,7 @@ def test_the_bytes_become_durable_on_the_thread_that_writes_them(alone):
     assert leader.snapshots.flushed_on.endswith("-snap")
 
 
-def test_a_reader_that_nobody_waits_for_any_more_keeps_no_later_caller_waiting(alone, stuck):
+def test_abandoned_blocked_reader_does_not_hang_later_calls(alone, stuck):
     alone.write(1)
     raft = alone.leader().raft
     early = raft.restore(outside()[0], stuck, timeout=0.05)
@@ -467,13 +467,13 @@ def test_a_reader_that_nobody_waits_for_any_more_keeps_no_later_caller_waiting(a
 
 
 class Endless(io.RawIOBase):
-    """Gives some bytes at every call, and never ends."""
+    """A reader that returns data forever."""
 
     def read(self, size=-1):
         return b"x"
 
 
-def test_a_reader_that_never_ends_is_left_once_nobody_waits(alone):
+def test_endless_reader_is_abandoned_after_timeout_or_shutdown(alone):
     raft = alone.leader().raft
     meta = replace(outside()[0], size=10**12)
 
@@ -486,12 +486,12 @@ def test_a_reader_that_never_ends_is_left_once_nobody_waits(alone):
     assert isinstance(restored.exception(PATIENCE), RaftShutdownError)
 
 
-def test_a_reader_with_more_than_its_description_says_is_not_read_to_its_end(alone):
+def test_reader_longer_than_its_metadata_is_not_read_to_the_end(alone):
     with pytest.raises(SnapshotFailedError, match="has more than 12 bytes but its metadata says 12"):
         alone.leader().raft.restore(replace(outside()[0], size=12), Endless()).result(PATIENCE)
 
 
-def test_a_reader_that_wants_to_end_the_program_ends_the_restore(alone):
+def test_reader_raising_system_exit_fails_only_the_restore(alone):
     class Exiting(io.BytesIO):
         def read(self, size=-1):
             raise SystemExit
@@ -501,7 +501,7 @@ def test_a_reader_that_wants_to_end_the_program_ends_the_restore(alone):
     alone.write(1)
 
 
-def test_who_asks_for_a_snapshot_during_a_restore_is_answered(alone):
+def test_snapshot_requested_during_restore_completes(alone):
     alone.write(1)
     leader, asked = alone.leader(), []
     leader.snapshots.meanwhile = lambda: asked.append(leader.raft.snapshot())
@@ -512,7 +512,7 @@ def test_who_asks_for_a_snapshot_during_a_restore_is_answered(alone):
     assert error is None or isinstance(error, NothingNewToSnapshotError)
 
 
-def test_a_leader_that_is_cut_off_while_it_reads_lets_its_caller_go(cluster, stuck):
+def test_restore_fails_if_leader_is_partitioned_while_reading(cluster, stuck):
     leader = cluster.leader()
     restored = leader.raft.restore(outside()[0], stuck)
     assert stuck.reading.wait(PATIENCE)

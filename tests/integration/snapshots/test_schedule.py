@@ -1,4 +1,4 @@
-"""Snapshots are there when they are needed: by entries, by bytes, after a start, and for who asks twice."""
+"""Tests for when snapshots are taken: by entry count, by bytes, after startup and on repeated requests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.clusters import ALONE, PATIENCE, Cluster, Recorder, config, e
 
 
 class Document(FSM):
-    """Keeps the last command only."""
+    """An FSM that keeps only the last command."""
 
     def __init__(self):
         self.text = b""
@@ -48,31 +48,31 @@ def write(raft, count, size=10):
     last.result(PATIENCE)
 
 
-# ── who asks where nothing is new ──
+# -- requests when nothing has changed --
 
 
 def back_up(raft):
-    """What a program does each night."""
+    """Take a snapshot and return its metadata and contents, as a nightly backup job would."""
     taken = raft.snapshot()
     meta = taken.result(PATIENCE)
     with taken.open() as state:
         return meta, state.read()
 
 
-def test_a_night_without_commands_gives_the_backup_of_the_night_before(tmp_path):
+def test_snapshot_without_new_commands_returns_previous_snapshot(tmp_path):
     with open_alone(tmp_path, Recorder) as raft:
         write(raft, 3)
         first = back_up(raft)
         assert back_up(raft) == back_up(raft) == first
     with open_alone(tmp_path, Recorder) as raft:
         raft.wait_for_leader(PATIENCE)
-        raft.barrier().result(PATIENCE)  # a term begins with an entry of its own
+        raft.barrier().result(PATIENCE)  # each term starts with a no-op entry
         meta, state = back_up(raft)
         assert (state, meta.index > first[0].index) == (first[1], True)
         assert back_up(raft) == (meta, state)
 
 
-def test_a_follower_has_one_for_who_asks_twice_and_so_has_a_server_without_a_vote():
+def test_follower_and_nonvoter_return_snapshot_on_repeated_request():
     with Cluster(settings=config(), make_snapshots=InmemSnapshotStore) as cluster:
         cluster.start().write(3)
         leader = cluster.leader()
@@ -86,7 +86,7 @@ def test_a_follower_has_one_for_who_asks_twice_and_so_has_a_server_without_a_vot
             assert back_up(member.raft) == found
 
 
-def test_a_newest_snapshot_that_cannot_be_read_is_taken_anew(tmp_path):
+def test_unreadable_newest_snapshot_is_taken_again(tmp_path):
     with open_alone(tmp_path, Recorder) as raft:
         write(raft, 3)
         meta, state = back_up(raft)
@@ -98,17 +98,17 @@ def test_a_newest_snapshot_that_cannot_be_read_is_taken_anew(tmp_path):
         assert (again.index, same) == (meta.index, state)
 
 
-def test_a_server_that_knows_nothing_has_no_snapshot_to_give():
+def test_server_without_state_has_nothing_to_snapshot():
     with Cluster(["n1"], settings=config(), make_snapshots=InmemSnapshotStore) as cluster:
         raft = cluster.join("n2").raft
 
         assert isinstance(raft.snapshot().exception(PATIENCE), NothingNewToSnapshotError)
 
 
-# ── when one is due by itself ──
+# -- automatic snapshots --
 
 
-def test_a_few_large_commands_make_a_snapshot_due_and_leave_the_log(tmp_path):
+def test_few_large_commands_trigger_snapshot_and_compaction(tmp_path):
     with open_alone(tmp_path, snapshot_bytes=1_000_000, trailing_bytes=500_000) as raft:
         write(raft, 40, 100_000)
 
@@ -117,7 +117,7 @@ def test_a_few_large_commands_make_a_snapshot_due_and_leave_the_log(tmp_path):
         assert status.last_index - status.first_index < 20
 
 
-def test_small_commands_stay_behind_a_snapshot_as_before(tmp_path):
+def test_small_commands_are_retained_up_to_trailing_logs(tmp_path):
     with open_alone(tmp_path, trailing_logs=100) as raft:
         write(raft, 300)
         raft.snapshot().result(PATIENCE)
@@ -126,7 +126,7 @@ def test_small_commands_stay_behind_a_snapshot_as_before(tmp_path):
         assert raft.status().last_index - raft.status().first_index == 99
 
 
-def test_a_log_is_cut_in_bytes_after_a_restart_too(tmp_path):
+def test_trailing_bytes_applies_after_restart(tmp_path):
     with open_alone(tmp_path) as raft:
         write(raft, 20, 100_000)
     with open_alone(tmp_path, trailing_bytes=500_000) as raft:
@@ -138,19 +138,19 @@ def test_a_log_is_cut_in_bytes_after_a_restart_too(tmp_path):
 
 
 @pytest.mark.parametrize(("count", "size"), [(60, 10), (5, 100_000)], ids=["many", "large"])
-def test_a_program_that_only_ever_runs_for_a_moment_gets_its_log_cut(tmp_path, count, size):
-    """Cron jobs, crash loops: each run is over long before snapshot_interval."""
+def test_short_lived_process_still_takes_snapshots(tmp_path, count, size):
+    """With cron jobs or crash loops, every run ends long before ``snapshot_interval`` elapses."""
     settings = {"snapshot_threshold": 100, "snapshot_bytes": 900_000, "trailing_logs": 0}
     for is_second in (False, True):
         with open_alone(tmp_path, **settings) as raft:
             write(raft, count, size)
-            assert is_second or raft.status().snapshot_index == 0  # the second may just get to it
+            assert is_second or raft.status().snapshot_index == 0  # the second run may already take one
 
     with open_alone(tmp_path, **settings) as raft:
         eventually(lambda: raft.status().snapshot_index > count, "it is taken at once")
 
 
-def test_a_log_that_a_killed_process_had_not_cut_yet_is_cut_at_the_next_start(tmp_path):
+def test_compaction_missed_by_killed_process_happens_on_restart(tmp_path):
     with open_alone(tmp_path, trailing_logs=10_000) as raft:
         write(raft, 50)
         raft.snapshot().result(PATIENCE)
@@ -160,7 +160,7 @@ def test_a_log_that_a_killed_process_had_not_cut_yet_is_cut_at_the_next_start(tm
         eventually(lambda: raft.status().first_index > 30, "the log has lost its beginning")
 
 
-def test_a_large_state_is_not_written_anew_for_every_little_that_changes(tmp_path):
+def test_large_state_is_not_rewritten_for_small_changes(tmp_path):
     class Large(Document):
         def snapshot(self):
             return bytes(5_000_000)
@@ -174,11 +174,11 @@ def test_a_large_state_is_not_written_anew_for_every_little_that_changes(tmp_pat
         assert raft.metrics()["snapshot_seconds_count"] == 1
 
 
-# ── a disk that fills up ──
+# -- low disk space --
 
 
 class SmallDisk(ThreadRuntime):
-    """A disk of 100 MB."""
+    """A runtime that reports a 100 MB disk."""
 
     free = 50_000_000
 
@@ -186,7 +186,7 @@ class SmallDisk(ThreadRuntime):
         return self.free, 100_000_000
 
 
-def test_a_nearly_full_disk_is_a_warning_once_until_there_is_room_again(tmp_path, caplog):
+def test_nearly_full_disk_warns_once_until_space_is_freed(tmp_path, caplog):
     caplog.set_level(logging.INFO, "pyraft")
     runtime, snapshots = SmallDisk(), FileSnapshotStore(tmp_path)
 
@@ -201,7 +201,7 @@ def test_a_nearly_full_disk_is_a_warning_once_until_there_is_room_again(tmp_path
         assert said("nearly full") == []
         runtime.free = 4_000_000
         eventually(lambda: said("nearly full"), "it is said")
-        runtime.free = 5_500_000  # not yet enough to call it over
+        runtime.free = 5_500_000  # not yet enough to clear the warning
         runtime.free = 50_000_000
         eventually(lambda: said("has enough space again"), "that, too")
 

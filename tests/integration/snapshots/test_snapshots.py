@@ -1,4 +1,4 @@
-"""Snapshots are taken, cut the log, travel, and are what a server starts from."""
+"""Tests for taking snapshots, compacting the log, sending snapshots and starting from them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SMALL = {"snapshot_threshold": 20, "snapshot_interval": 0.02, "trailing_logs": 5
 
 
 def cluster_with(ids=("n1", "n2", "n3"), fsm=Recorder, timeout=2.0, **settings):
-    """``timeout``: long, because no leader is to be lost here, however busy the machine is."""
+    """Return a cluster whose ``timeout`` is long by default, so that a busy machine causes no leader change."""
     settings["timeout"] = timeout
     return Cluster(ids, settings=config(**settings), fsm=fsm, make_snapshots=InmemSnapshotStore)
 
@@ -47,7 +47,7 @@ def alone(fsm=Recorder, **settings):
     return cluster_with(["n1"], fsm, timeout=0.05, **settings)
 
 
-def test_a_snapshot_holds_the_state_and_says_what_it_covers():
+def test_snapshot_contains_state_and_metadata():
     with alone() as cluster:
         cluster.start().write(3)
         raft = cluster.leader().raft
@@ -61,7 +61,7 @@ def test_a_snapshot_holds_the_state_and_says_what_it_covers():
         assert raft.status().snapshot_index == future.meta.index
 
 
-def test_snapshots_are_taken_by_themselves_and_cut_the_log_but_for_its_tail():
+def test_automatic_snapshots_compact_log_and_keep_trailing_entries():
     with cluster_with(**SMALL) as cluster:
         cluster.start().write(60)
 
@@ -74,7 +74,7 @@ def test_snapshots_are_taken_by_themselves_and_cut_the_log_but_for_its_tail():
 
 
 @pytest.mark.parametrize("trailing", [0, 1, 5])
-def test_a_server_restarts_from_its_snapshot_and_what_the_log_has_behind_it(trailing):
+def test_server_restarts_from_snapshot_and_later_entries(trailing):
     with alone(trailing_logs=trailing) as cluster:
         cluster.start().write(10)
         cluster.leader().raft.snapshot().result(PATIENCE)
@@ -87,7 +87,7 @@ def test_a_server_restarts_from_its_snapshot_and_what_the_log_has_behind_it(trai
         cluster.check_nothing_lost()
 
 
-def test_a_restart_applies_what_was_committed_without_waiting_for_a_leader():
+def test_restart_applies_committed_entries_without_leader():
     with cluster_with() as cluster:
         cluster.start().write(30)
         for member in cluster.members.values():
@@ -101,14 +101,14 @@ def test_a_restart_applies_what_was_committed_without_waiting_for_a_leader():
         assert one.raft.leader_id is None
 
 
-def test_a_server_that_was_away_for_too_long_gets_a_snapshot():
+def test_follower_behind_compacted_log_receives_snapshot():
     with cluster_with(**SMALL) as cluster:
         cluster.start().write(3)
         away = cluster.followers(cluster.leader())[0].id
         cluster.stop(away)
         others = [id for id in cluster.members if id != away]
         cluster.write(60, among=others)
-        # Restarted, so that the old entries are not in their memory either.
+        # Restart the others so that the old entries are not in their caches either.
         for id in others:
             eventually(lambda id=id: cluster.members[id].store.first_index() > 20, "the log is cut")
         cluster.stop(*others)
@@ -120,7 +120,7 @@ def test_a_server_that_was_away_for_too_long_gets_a_snapshot():
         assert cluster.members[away].raft.status().snapshot_index > 3
 
 
-def test_a_new_voter_is_brought_up_to_date_with_a_snapshot():
+def test_new_voter_catches_up_from_snapshot():
     with cluster_with(**SMALL) as cluster:
         cluster.start().write(60)
         leader = cluster.leader()
@@ -134,7 +134,7 @@ def test_a_new_voter_is_brought_up_to_date_with_a_snapshot():
         cluster.check_nothing_lost()
 
 
-def test_over_grpc_and_lmdb_a_large_state_travels_and_survives(tmp_path):
+def test_large_snapshot_is_sent_over_grpc_and_survives_restart(tmp_path):
     with Cluster(root=tmp_path, settings=config(2.0, **SMALL), over_grpc=True) as cluster:
         cluster.start()
         cluster.write(60, size=100_000)
@@ -149,11 +149,11 @@ def test_over_grpc_and_lmdb_a_large_state_travels_and_survives(tmp_path):
         cluster.check_nothing_lost()
 
 
-# -- bad days --
+# -- failures --
 
 
 class Stubborn(Recorder):
-    """Raises in snapshot()."""
+    """An FSM that raises in ``snapshot()``."""
 
     def snapshot(self):
         raise ValueError("not today")
@@ -176,7 +176,7 @@ class Writing(FSMSnapshot):
 
 
 class Closing(FSMSnapshot):
-    """Treats its sink like a file."""
+    """A snapshot that closes its sink as if it were a file."""
 
     def persist(self, sink):
         with closing(sink):
@@ -200,7 +200,7 @@ class Exiting(FSMSnapshot):
         (lambda: "text", SnapshotFailedError, "must return bytes or an FSMSnapshot, got str"),
     ],
 )
-def test_an_fsm_that_cannot_be_written_leaves_no_snapshot_and_goes_on(state, error, text):
+def test_failed_fsm_snapshot_leaves_no_snapshot_and_server_continues(state, error, text):
     class Odd(Recorder):
         def snapshot(self):
             return state()
@@ -217,7 +217,7 @@ def test_an_fsm_that_cannot_be_written_leaves_no_snapshot_and_goes_on(state, err
         assert cluster.members["n1"].snapshots.list() == []
 
 
-def test_a_state_may_be_written_in_buffers_of_any_kind():
+def test_sink_accepts_any_buffer_type():
     numbers = array("i", range(1000))
 
     class Numbers(FSMSnapshot):
@@ -239,7 +239,7 @@ def test_a_state_may_be_written_in_buffers_of_any_kind():
         assert taken.open().read() == numbers.tobytes() + b"123"
 
 
-def test_an_fsm_that_raises_in_snapshot_goes_on_without():
+def test_server_continues_when_fsm_snapshot_raises():
     with alone(Stubborn, snapshot_threshold=1, snapshot_interval=0.01) as cluster:
         cluster.start().write(20)
 
@@ -250,13 +250,13 @@ def test_an_fsm_that_raises_in_snapshot_goes_on_without():
 
 
 class Forgetful(Recorder):
-    """Cannot read what it wrote."""
+    """An FSM that cannot restore its own snapshots."""
 
     def restore(self, source):
         raise ValueError("what is this?")
 
 
-def test_an_fsm_that_cannot_be_restored_does_not_start():
+def test_server_does_not_start_if_fsm_restore_fails():
     with alone() as cluster:
         cluster.start().write(2)
         cluster.leader().raft.snapshot().result(PATIENCE)
@@ -268,7 +268,7 @@ def test_an_fsm_that_cannot_be_restored_does_not_start():
 
 
 class Dated(Recorder):
-    """Cannot read what holds the second command."""
+    """An FSM that cannot restore a snapshot containing the second command."""
 
     def restore(self, source):
         state = source.read()
@@ -278,7 +278,7 @@ class Dated(Recorder):
 
 
 @pytest.mark.parametrize("trailing", [0, 100])
-def test_a_snapshot_that_the_fsm_refuses_is_passed_over_only_if_the_log_has_what_is_in_it(tmp_path, trailing):
+def test_snapshot_rejected_by_fsm_is_skipped_only_if_log_covers_it(tmp_path, trailing):
     settings = config(ALONE, trailing_logs=trailing)
     with open_alone(tmp_path, config=settings) as raft:
         raft.wait_for_leader(PATIENCE)
@@ -296,7 +296,7 @@ def test_a_snapshot_that_the_fsm_refuses_is_passed_over_only_if_the_log_has_what
         assert fsm.applied == [b"one", b"two"]
 
 
-def test_a_follower_whose_fsm_cannot_restore_what_the_leader_sent_stops_loudly():
+def test_follower_stops_if_fsm_cannot_restore_received_snapshot():
     with cluster_with(**SMALL) as cluster:
         cluster.start().write(60)
         leader = cluster.leader()
@@ -314,7 +314,7 @@ def test_a_follower_whose_fsm_cannot_restore_what_the_leader_sent_stops_loudly()
 
 
 class Broken(InmemSnapshotStore):
-    """Its newest snapshot cannot be read."""
+    """A snapshot store whose snapshots can be made unreadable."""
 
     damaged = False
 
@@ -324,7 +324,7 @@ class Broken(InmemSnapshotStore):
         return super().open(id)
 
 
-def test_a_leader_whose_snapshot_is_damaged_takes_another_one_for_a_server_that_needs_it():
+def test_leader_replaces_corrupt_snapshot_for_follower_that_needs_it():
     with Cluster(settings=config(2.0, trailing_logs=2), make_snapshots=Broken) as cluster:
         cluster.start().write(10)
         for member in cluster.members.values():
@@ -337,7 +337,7 @@ def test_a_leader_whose_snapshot_is_damaged_takes_another_one_for_a_server_that_
         original = leader.snapshots.create
 
         def create(*args):
-            leader.snapshots.damaged = False  # the new one is whole
+            leader.snapshots.damaged = False  # the new snapshot is intact
             return original(*args)
 
         leader.snapshots.create = create
@@ -351,11 +351,11 @@ def test_a_leader_whose_snapshot_is_damaged_takes_another_one_for_a_server_that_
 
 @pytest.fixture
 def short_memory(monkeypatch):
-    """Logs keep next to nothing in memory, as if much more had been written."""
+    """Shrink the log cache to one entry, as if much more had been written."""
     monkeypatch.setattr(Runtime, "limits", Limits(recent_entries=1, chunk_entries=1))
 
 
-def test_a_leader_whose_snapshot_is_damaged_takes_another_one_although_nothing_is_new(short_memory):
+def test_leader_replaces_corrupt_snapshot_without_new_entries(short_memory):
     with Cluster(settings=config(2.0, trailing_logs=0), make_snapshots=Broken) as cluster:
         cluster.start().write(10)
         leader = cluster.leader()
@@ -376,13 +376,11 @@ def test_a_leader_whose_snapshot_is_damaged_takes_another_one_although_nothing_i
 
 
 def damage(directory, id, file="state.bin"):
-    """Spoil one file of the snapshot ``id``."""
+    """Corrupt one file of the snapshot ``id``."""
     (directory / "snapshots" / id / file).write_bytes(b"damaged")
 
 
-def test_a_snapshot_behind_which_the_log_is_cut_is_not_sent_instead_of_a_damaged_newer_one(
-    tmp_path, short_memory
-):
+def test_older_snapshot_is_not_sent_if_log_is_compacted_past_it(tmp_path, short_memory):
     numbers = itertools.count()
     with Cluster(
         settings=config(2.0, trailing_logs=2),
@@ -407,7 +405,7 @@ def test_a_snapshot_behind_which_the_log_is_cut_is_not_sent_instead_of_a_damaged
         cluster.check_nothing_lost()
 
 
-def test_a_server_whose_newest_snapshot_is_not_even_listed_does_not_go_back_to_the_one_before(tmp_path):
+def test_server_does_not_fall_back_when_newest_snapshot_is_unlisted(tmp_path):
     with Cluster(
         ["n1"],
         settings=config(ALONE, trailing_logs=0),
@@ -428,7 +426,7 @@ def test_a_server_whose_newest_snapshot_is_not_even_listed_does_not_go_back_to_t
 
 
 def received(snapshots, index):
-    """A snapshot of a leader, whose state is all that it covers."""
+    """Store a snapshot at ``index`` as if a leader had sent it, and return its ID."""
     sink = snapshots.create(1, index, 1, Configuration.of_voters({"n1": "n1.test:1"}), 1, None)
     sink.write(b"state up to %d" % index)
     sink.close()
@@ -436,9 +434,7 @@ def received(snapshots, index):
 
 
 @pytest.mark.parametrize("how", ["start", "recover"])
-def test_a_server_whose_newest_snapshot_is_damaged_and_has_no_log_does_not_go_back_to_the_one_before(
-    tmp_path, how
-):
+def test_server_without_log_does_not_fall_back_from_corrupt_snapshot(tmp_path, how):
     snapshots, store = FileSnapshotStore(tmp_path, retain=2), InmemStore()
     store.set(BALLOT_KEY, encode_ballot(Ballot(1)))
     received(snapshots, 50)
@@ -455,7 +451,7 @@ def test_a_server_whose_newest_snapshot_is_damaged_and_has_no_log_does_not_go_ba
 
 
 class Overtaken(InmemSnapshotStore):
-    """While its first snapshot is being written, a newer one comes in from a leader."""
+    """A snapshot store that receives a newer snapshot from a leader while its first one is being written."""
 
     def create(self, version, index, *rest):
         sink = super().create(version, index, *rest)
@@ -466,7 +462,7 @@ class Overtaken(InmemSnapshotStore):
         return sink
 
 
-def test_snapshots_go_on_after_one_that_was_overtaken_while_it_was_written():
+def test_snapshots_continue_after_one_is_superseded_while_written():
     settings = config(ALONE, snapshot_threshold=10, snapshot_interval=0.01)
     with Cluster(["n1"], settings=settings, make_snapshots=Overtaken) as cluster:
         cluster.start().write(10)
@@ -478,7 +474,7 @@ def test_snapshots_go_on_after_one_that_was_overtaken_while_it_was_written():
         eventually(lambda: member.raft.status().snapshot_index >= 20, "another one is taken")
 
 
-def test_a_full_disk_while_a_snapshot_is_written_is_an_error_and_nothing_more():
+def test_full_disk_fails_snapshot_but_not_server():
     class Full(InmemSnapshotStore):
         def create(self, *args):
             raise OSError(28, "No space left on device")
@@ -493,7 +489,7 @@ def test_a_full_disk_while_a_snapshot_is_written_is_an_error_and_nothing_more():
 
 
 @pytest.mark.parametrize("error", [StorageError("too many open files"), OSError("too many open files")])
-def test_a_store_that_cannot_list_what_it_has_just_taken_in_keeps_nobody_waiting(error):
+def test_snapshot_fails_if_store_cannot_list_it(error):
     class Unlisted(InmemSnapshotStore):
         fails = False
 
@@ -515,7 +511,7 @@ def test_a_store_that_cannot_list_what_it_has_just_taken_in_keeps_nobody_waiting
 
 
 class SlowlyWritten(Recorder):
-    """Its first snapshot is written only when ``go_on`` is set."""
+    """An FSM whose snapshots are written only once ``go_on`` is set."""
 
     def __init__(self):
         super().__init__()
@@ -533,7 +529,7 @@ class SlowlyWritten(Recorder):
         return Writing()
 
 
-def test_who_asks_while_a_snapshot_is_written_gets_one_with_all_that_was_acknowledged_before():
+def test_snapshot_requested_during_another_includes_all_acknowledged_writes():
     with alone(SlowlyWritten) as cluster:
         cluster.start().write(1)
         leader = cluster.leader()
@@ -549,7 +545,7 @@ def test_who_asks_while_a_snapshot_is_written_gets_one_with_all_that_was_acknowl
         assert second.result(PATIENCE).index >= written.index
 
 
-def test_a_snapshot_from_outside_that_comes_while_one_is_written_takes_its_turn():
+def test_restore_waits_for_snapshot_in_progress():
     with alone(SlowlyWritten) as cluster:
         cluster.start().write(1)
         leader = cluster.leader()
@@ -565,7 +561,7 @@ def test_a_snapshot_from_outside_that_comes_while_one_is_written_takes_its_turn(
         assert leader.fsm.applied == [b"backup"]
 
 
-def test_a_state_that_is_captured_while_the_server_stops_is_released():
+def test_fsm_snapshot_captured_during_shutdown_is_released():
     capturing, go_on, released = threading.Event(), threading.Event(), threading.Event()
 
     class Held(FSMSnapshot):
@@ -595,7 +591,7 @@ def test_a_state_that_is_captured_while_the_server_stops_is_released():
         assert released.is_set()
 
 
-def test_a_log_that_cannot_be_cut_stops_the_server_and_leaves_nobody_waiting():
+def test_failed_compaction_stops_server_and_resolves_snapshot_future():
     with alone(trailing_logs=0) as cluster:
         cluster.start().write(3)
         leader = cluster.leader()
@@ -606,12 +602,12 @@ def test_a_log_that_cannot_be_cut_stops_the_server_and_leaves_nobody_waiting():
         leader.store.delete_range = fails
         future = leader.raft.snapshot()
 
-        assert future.result(PATIENCE).index > 3  # it is durable
+        assert future.result(PATIENCE).index > 3  # the snapshot is already durable
         assert leader.raft.wait_stopped(PATIENCE)
         assert isinstance(leader.raft.failure, StorageError)
 
 
-def test_a_configuration_survives_in_the_snapshot_when_its_entry_is_gone():
+def test_configuration_survives_in_snapshot_after_compaction():
     with cluster_with(trailing_logs=0) as cluster:
         cluster.start()
         cluster.leader().raft.add_nonvoter("n9", "n9:1").result(PATIENCE)
@@ -630,7 +626,7 @@ def test_a_configuration_survives_in_the_snapshot_when_its_entry_is_gone():
         cluster.check_nothing_lost()
 
 
-def test_what_reaches_the_fsm_is_a_reader():
+def test_opened_snapshot_is_a_stream():
     with alone() as cluster:
         cluster.start().write(1)
         future = cluster.leader().raft.snapshot()
@@ -640,7 +636,7 @@ def test_what_reaches_the_fsm_is_a_reader():
 
 
 def open_alone(directory, **options):
-    """A server that ``Raft.open`` made, which is a cluster by itself."""
+    """Open a single-server cluster with ``Raft.open``."""
     address = "n1.test:1"
     return Raft.open(
         str(directory),
@@ -652,7 +648,7 @@ def open_alone(directory, **options):
 
 
 def take_snapshots(raft, count):
-    """Write and take a snapshot ``count`` times; return the ids, oldest first."""
+    """Write a command and take a snapshot ``count`` times. Return the snapshot IDs, oldest first."""
     raft.wait_for_leader(PATIENCE)
     taken = []
     for _ in range(count):
@@ -662,21 +658,21 @@ def take_snapshots(raft, count):
 
 
 @pytest.mark.parametrize(("options", "kept"), [({}, 2), ({"retain": 1}, 1), ({"retain": 3}, 3)])
-def test_open_keeps_as_many_snapshots_as_it_is_told(tmp_path, options, kept):
+def test_open_retains_configured_number_of_snapshots(tmp_path, options, kept):
     with open_alone(tmp_path, **options) as raft:
         taken = take_snapshots(raft, 4)
 
     assert sorted(path.name for path in (tmp_path / "snapshots").iterdir()) == sorted(taken[-kept:])
 
 
-def test_open_with_a_snapshot_store_of_the_users_keeps_none_of_its_own(tmp_path):
+def test_open_with_custom_snapshot_store_creates_no_default_store(tmp_path):
     snapshots = FileSnapshotStore(tmp_path / "elsewhere", retain=5)
     with open_alone(tmp_path / "n1", snapshot_store=snapshots) as raft:
         taken = take_snapshots(raft, 3)
     assert [meta.id for meta in snapshots.list()] == taken[::-1]
     assert not (tmp_path / "n1" / "snapshots").exists()
 
-    with open_alone(tmp_path / "n1", snapshot_store=snapshots) as raft:  # it starts from there
+    with open_alone(tmp_path / "n1", snapshot_store=snapshots) as raft:  # restarts from the custom store
         assert raft.status().snapshot_index == snapshots.list()[0].index
         raft.wait_for_leader(PATIENCE)
         assert raft.apply(b"x").result(PATIENCE) == 4
@@ -685,8 +681,10 @@ def test_open_with_a_snapshot_store_of_the_users_keeps_none_of_its_own(tmp_path)
         open_alone(tmp_path / "n1", snapshot_store=InmemSnapshotStore())
 
 
-def test_a_snapshot_that_came_twice_can_be_opened_when_the_second_has_taken_its_place(tmp_path):
-    """A leader that heard nothing sends it again; with one kept, the first is gone before the FSM opens it."""
+def test_snapshot_can_be_opened_after_duplicate_replaces_it(tmp_path):
+    """A leader resends after a lost response. With ``retain=1``, the first copy is gone before the FSM opens
+    it.
+    """
     snapshots = FileSnapshotStore(tmp_path, retain=1)
     with Cluster(["n1"], settings=config(0.05), make_snapshots=lambda: snapshots) as cluster:
         cluster.start().write(3)
