@@ -1,4 +1,7 @@
-"""Daemons that closed their standard streams: the next files get those numbers, and with them what is written there."""
+"""Tests for daemons that close their standard streams.
+
+The next files opened reuse descriptors 0 to 2, so they would receive any output written to those streams.
+"""
 
 import subprocess
 import sys
@@ -41,7 +44,7 @@ os._exit(0 if files() == before else 3)
 
 
 @pytest.mark.parametrize("opened", [LOG, SNAPSHOTS], ids=["log", "snapshots"])
-def test_errors_that_others_write_do_not_land_in_the_data(opened, tmp_path):
+def test_writes_to_standard_descriptors_do_not_corrupt_data_files(opened, tmp_path):
     program = CLOSED + opened + ERRORS
 
     assert subprocess.run([sys.executable, "-c", program, tmp_path], check=False, timeout=100).returncode == 0

@@ -1,11 +1,9 @@
-"""Whatever is damaged in the files of a stopped server: an error of ours, or what was written; never anything else.
+"""Tests that corrupt files of a stopped server yield either a pyraft error or the data that was written.
 
-Each try damages a copy in one place and looks at it in a process of its own, because LMDB maps its
-file into memory: what it does not notice may kill the process.
+Each attempt corrupts a copy in one place and reads it in a separate process, because LMDB maps its file into
+memory and undetected corruption can kill the process. To try any other range of seeds, run:
 
     python -m tests.integration.storage.test_corrupt_files DIRECTORY FIRST LAST
-
-tries other seeds, without limit.
 """
 
 from __future__ import annotations
@@ -32,7 +30,9 @@ TRIES = 120
 
 
 def write(home: Path) -> LMDBStore:
-    """A log with some history, a ballot, and two snapshots; copied while the store is open, as of a killed server."""
+    """Write a log, a hard state and two snapshots. Return the store open, so a copy looks like a killed
+    server's.
+    """
     rng = random.Random(1)
     store = LMDBStore(home, map_size=4 << 20, server_id="n1")
     for first in range(1, 800, 20):
@@ -43,10 +43,10 @@ def write(home: Path) -> LMDBStore:
         store.set(b"Ballot", b"term %d" % first)
     store.delete_range(1, 333)
     store.replace_suffix([Log(790, 3, data=b"another")])
-    for index in range(791, 1500):  # small ones lie in the pages of the tree itself
+    for index in range(791, 1500):  # small entries are stored inline in the B-tree pages
         store.store_logs([Log(index, 3, data=rng.randbytes(60))])
     store.set(b"Ballot", b"the last")
-    for first in range(1500, 1540, 4):  # these are in the journal only
+    for first in range(1500, 1540, 4):  # these entries are only in the journal
         store.store_logs([Log(i, 3, data=rng.randbytes(i % 700)) for i in range(first, first + 4)])
     snapshots = FileSnapshotStore(home)
     for index in (300, 500):
@@ -56,7 +56,7 @@ def write(home: Path) -> LMDBStore:
 
 
 def read(home: Path) -> list[object]:
-    """Everything that is there, as it is given out."""
+    """Return everything that the stores serve, and check that they still accept writes."""
     store = LMDBStore(home, map_size=4 << 20, server_id="n1")
     first, last = store.first_index(), store.last_index()
     logs = [log.encoded for log in store.get_logs(first, last, 1 << 30)]
@@ -66,7 +66,7 @@ def read(home: Path) -> list[object]:
         reader = snapshots.open(meta.id)[1]
         with reader:
             found.append((meta, reader.read()))
-    # The damage may be met only where something is written.
+    # Some corruption is reached only by a write.
     store.store_logs([Log(last + 1, 9, data=b"x" * 5000)])
     store.delete_range(first, first + 100)
     store.set(b"Ballot", b"a later one")
@@ -77,7 +77,7 @@ def read(home: Path) -> list[object]:
 
 
 def damage(home: Path, rng: random.Random) -> str:
-    """Change one file in one place; return what was done."""
+    """Corrupt one file in one place and return a description of the change."""
     files = sorted(
         path for path in home.rglob("*") if path.is_file() and path.suffix not in (".lock", ".log")
     )
@@ -85,9 +85,10 @@ def damage(home: Path, rng: random.Random) -> str:
     path = rng.choice([*files, data, data, data, home / "pyraft.journal"])
     size = path.stat().st_size
     where = rng.randrange(size)
-    if path == data and rng.random() < 0.4:  # the heads of pages, where they say what they are
+    if path == data and rng.random() < 0.4:  # target a page header
         where = rng.randrange(size // PAGE) * PAGE + rng.randrange(64)
-    elif path != data and path.name == "pyraft.journal":  # its beginning, where there is something
+    # Target the start of the journal, which holds the records.
+    elif path != data and path.name == "pyraft.journal":
         where = rng.randrange(12 * PAGE)
     how = rng.choice(["bit", "bit", "bit", "byte", "zeros", "page", "lost page", "truncate"])
     with path.open("r+b") as file:
@@ -111,16 +112,16 @@ def damage(home: Path, rng: random.Random) -> str:
 
 
 def judge(home: Path, expected: list[object]) -> str:
-    """What became of a damaged copy: "served", "refused", or what must not be."""
+    """Read a corrupt copy and return "served", "refused", or a description of the wrong result."""
     try:
         found = read(home)
     except (
         StorageError,
         ConfigError,
         LogNotFoundError,
-    ):  # an entry that is committed and not there stops the server
+    ):  # a missing committed entry stops the server
         return "refused"
-    # A snapshot may be left out, the log says so; what is given out is what was written.
+    # A corrupt snapshot may be skipped with a log message, but everything served must match what was written.
     is_right = found[:5] == expected[:5] and all(snapshot in expected[5:] for snapshot in found[5:])
     return (
         "served" if is_right else f"wrong: {[a == b for a, b in zip(found[:5], expected[:5], strict=True)]}"
@@ -128,7 +129,7 @@ def judge(home: Path, expected: list[object]) -> str:
 
 
 def in_a_process(home: Path, expected: list[object]) -> str:
-    """As ``judge``; what kills the process or lasts for a minute is told, too."""
+    """Run ``classify`` in a child process, and also report a crash or a hang of one minute."""
     out, into = os.pipe()
     child = os.fork()
     if not child:
@@ -166,7 +167,7 @@ def main(directory: str, first: str, last: str) -> None:
     print(json.dumps([results, bad]))
 
 
-def test_damaged_files_are_refused_or_harmless(tmp_path):
+def test_corrupt_files_are_rejected_or_harmless(tmp_path):
     command = [
         sys.executable,
         "-m",

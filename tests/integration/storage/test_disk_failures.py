@@ -1,4 +1,4 @@
-"""Disks that fill up, fail or lie: the server stops and says why, the others go on, nothing is lost."""
+"""Tests for full, failing and corrupt disks: the server stops with a reason, and the cluster loses nothing."""
 
 import errno
 import os
@@ -23,11 +23,13 @@ from pyraft import (
 from pyraft.logstore import InmemStore, LMDBStore
 from tests.support.clusters import ALONE, PATIENCE, Cluster, config, leaves_no_thread
 
-# -- files that are not what was written ---------------------------------------------------------
+# -- corrupt files --
 
 
 def flip(path: Path, marker: bytes, offset: int = 0) -> None:
-    """Flip one bit behind every copy of ``marker``; LMDB may keep older copies of a page."""
+    """Flip one bit at ``offset`` in every occurrence of ``marker``, since LMDB may keep older copies of a
+    page.
+    """
     content = bytearray(path.read_bytes())
     at = content.find(marker)
     assert at >= 0, f"{marker!r} is not in {path}"
@@ -72,7 +74,7 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES, ids=lambda damage: damage.__name__)
-def test_a_damaged_directory_is_refused_and_the_advice_brings_the_server_back(tmp_path, damage):
+def test_corrupt_directory_is_rejected_and_suggested_fix_works(tmp_path, damage):
     with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
         victim = cluster.start().followers(of=cluster.leader())[0].id
         cluster.write(5)
@@ -92,7 +94,7 @@ def test_a_damaged_directory_is_refused_and_the_advice_brings_the_server_back(tm
         ):
             assert str(words) in str(refused.value)
 
-        # The transport that was passed in is still the caller's; here it is given back.
+        # The caller still owns the transport that it passed in, so close it here.
         cluster.network._transports[cluster.members[victim].address].close()
         others = [member for member in cluster.members if member != victim]
         cluster.write(5, among=others)
@@ -101,8 +103,8 @@ def test_a_damaged_directory_is_refused_and_the_advice_brings_the_server_back(tm
         cluster.check_nothing_lost()
 
 
-def test_a_flipped_bit_that_replay_comes_upon_stops_that_server_only(tmp_path):
-    """Opening reads the ends of the log only; the FSM's thread reads the rest."""
+def test_bit_flip_found_during_replay_stops_only_that_server(tmp_path):
+    """Opening the store reads only the ends of the log; the FSM thread reads the rest."""
     with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
         victim = cluster.members[cluster.start().followers(of=cluster.leader())[0].id]
         cluster.write(20)
@@ -131,11 +133,11 @@ def test_a_flipped_bit_that_replay_comes_upon_stops_that_server_only(tmp_path):
         cluster.check_nothing_lost()
 
 
-# -- disks that take no more ---------------------------------------------------------------------------
+# -- write failures --
 
 
 class Trouble:
-    """How a store can be made to fail, and mended."""
+    """A way to make a store fail, with the error that is expected."""
 
     def __init__(self, begin, words, kind=StorageError):
         self.begin = begin
@@ -144,7 +146,7 @@ class Trouble:
 
 
 def fill_the_map(store):
-    """No more than there is now: the next growth is refused."""
+    """Cap the LMDB map at its current size, so that the next growth fails."""
     store._environment._max_map_size = store._environment.env.info()["map_size"]
 
 
@@ -159,7 +161,7 @@ def fail_before(code):
 
 
 def fail_after(code):
-    """The commit reached the disk, and the flush that followed said otherwise."""
+    """Return a fault in which the commit reaches the disk but the following fsync reports an error."""
 
     def begin(store):
         def fail(txn):
@@ -180,7 +182,7 @@ TROUBLES = {
 
 
 class DiskCluster(Cluster):
-    """Three servers made of parts, with real LMDB stores whose map is small and may grow."""
+    """Three servers with real LMDB stores whose maps start small and can grow."""
 
     def __init__(self, root):
         super().__init__(
@@ -198,9 +200,7 @@ def is_caused_by(error, cause):
 
 
 @pytest.mark.parametrize("trouble", TROUBLES)
-def test_a_leader_whose_disk_fails_stops_and_the_others_go_on_with_all_that_was_acknowledged(
-    tmp_path, trouble
-):
+def test_leader_with_failing_disk_stops_and_no_acknowledged_write_is_lost(tmp_path, trouble):
     trouble = TROUBLES[trouble]
     with leaves_no_thread(), DiskCluster(tmp_path) as cluster:
         victim = cluster.start().leader()
@@ -230,14 +230,14 @@ def test_a_leader_whose_disk_fails_stops_and_the_others_go_on_with_all_that_was_
         others = [id for id in cluster.members if id != victim.id]
         cluster.write(5, among=others)
 
-        # Room was made: opened anew, it comes back with everything.
+        # Reopening the store clears the fault, and the server catches up completely.
         cluster.close_store(victim.id)
         cluster.start(victim.id)
         cluster.check_nothing_lost()
 
 
 @pytest.mark.parametrize("trouble", TROUBLES)
-def test_a_follower_whose_disk_fails_stops_and_the_others_do_not_notice(tmp_path, trouble):
+def test_follower_with_failing_disk_stops_and_cluster_continues(tmp_path, trouble):
     trouble = TROUBLES[trouble]
     with leaves_no_thread(), DiskCluster(tmp_path) as cluster:
         leader = cluster.start().leader()
@@ -263,15 +263,15 @@ def test_a_follower_whose_disk_fails_stops_and_the_others_do_not_notice(tmp_path
         assert all(member.raft.failure is None for member in cluster.members.values())
 
 
-def test_a_vote_that_cannot_be_stored_is_not_given(tmp_path):
-    """Two servers: without the vote of the one whose disk fails there is no leader."""
+def test_vote_is_not_granted_if_it_cannot_be_persisted(tmp_path):
+    """The server with the failing disk stops instead of voting, and the other two elect a leader."""
     with leaves_no_thread(), DiskCluster(tmp_path) as cluster:
         victim = cluster.members["n3"]
         cluster.start("n3")
         fail_before(errno.EIO)(victim.store)
         cluster.start("n1", "n2")
 
-        # It stands itself, or is asked: either way it must first store a ballot.
+        # Whether n3 campaigns or receives a vote request, it must first persist its hard state.
         assert victim.raft.wait_stopped(timeout=PATIENCE)
         assert type(victim.raft.failure) is StorageError
         cluster.leader(among=["n1", "n2"])
@@ -281,7 +281,7 @@ def test_a_vote_that_cannot_be_stored_is_not_given(tmp_path):
         cluster.check_nothing_lost()
 
 
-def test_a_store_of_the_users_own_that_raises_anything_stops_the_server_as_a_storage_error():
+def test_any_custom_store_exception_stops_server_with_storage_error():
     class Failing(InmemStore):
         fails = False
 
@@ -377,7 +377,7 @@ def _can_mount() -> bool:
     not _can_mount(), reason="no user namespaces here: a full disk is only injected, by the tests above"
 )
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_disk_that_is_really_full_stops_its_server_and_nothing_is_lost(tmp_path, role):
+def test_real_full_disk_stops_server_and_nothing_is_lost(tmp_path, role):
     ran = subprocess.run(
         ["unshare", "-Urm", sys.executable, "-c", ON_A_REAL_DISK, str(tmp_path), role],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""LMDBStore against what disks, processes and operators do to it."""
+"""Tests for ``LMDBStore`` under disk faults, process crashes and operator mistakes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def path(tmp_path):
 
 @pytest.fixture
 def filled(path):
-    """A closed store of 500 entries, each in a block of its own, and a vote."""
+    """A closed store with a vote and 500 entries, each in its own block."""
     store = LMDBStore(path, server_id="s1", sync=False)
     for log in entries(1, 500):
         store.store_log(log)
@@ -51,7 +51,7 @@ def filled(path):
 
 
 def run(program, *args, **options):
-    """Run ``program`` in an interpreter of its own; return what it printed."""
+    """Run ``program`` in a new interpreter and return its output."""
     done = subprocess.run(
         [sys.executable, "-c", PRELUDE + program, *map(str, args)],
         capture_output=True,
@@ -77,8 +77,8 @@ from pyraft.logstore import LMDBStore
 @pytest.mark.skipif(
     sys.platform != "linux", reason="elsewhere nobody can tell when the folder's names are on the disk"
 )
-def test_a_store_is_made_in_a_folder_that_one_may_use_but_not_look_at(path, monkeypatch):
-    """As one of the mode 711, which is not the user's own."""
+def test_store_can_be_created_under_unreadable_parent_directory(path, monkeypatch):
+    """An example is a directory with mode 711 that belongs to another user."""
     really_open, syncs, really_sync = os.open, [], os.sync
     path.mkdir()
 
@@ -94,7 +94,7 @@ def test_a_store_is_made_in_a_folder_that_one_may_use_but_not_look_at(path, monk
     assert syncs
 
 
-def test_entries_acknowledged_before_a_kill_are_there_after_it(path):
+def test_acknowledged_entries_survive_kill(path):
     writer = subprocess.Popen(
         [
             sys.executable,
@@ -128,31 +128,31 @@ while True:
     store.close()
 
 
-def test_a_commit_is_synced_to_the_disk_meta_page_included(path):
+def test_commit_syncs_data_and_meta_page(path):
     store = LMDBStore(path)
     flags = store._environment.env.flags()
     store.close()
     assert flags["sync"] and flags["metasync"] and not flags["writemap"] and not flags["map_async"]
 
 
-def test_a_new_store_is_an_lmdb_0_9_file_and_stays_one(path):
+def test_new_store_uses_and_keeps_lmdb_0_9_format(path):
     for _ in range(2):
         store = LMDBStore(path)
         assert store._environment.env.lib_version()[:2] == (0, 9)
         store.close()
 
 
-# Damage
+# Corruption
 
 
 def flip_a_bit(file, content):
     data = bytearray(file.read_bytes())
-    for found in re.finditer(re.escape(content), bytes(data)):  # pages that are free hold copies
+    for found in re.finditer(re.escape(content), bytes(data)):  # free pages hold old copies
         data[found.start()] ^= 1
     file.write_bytes(data)
 
 
-def test_a_flipped_bit_in_an_entry_is_found(filled):
+def test_bit_flip_in_entry_is_detected(filled):
     flip_a_bit(filled / "data.mdb", b"entry 250 ")
 
     store = LMDBStore(filled)
@@ -165,20 +165,20 @@ def test_a_flipped_bit_in_an_entry_is_found(filled):
     store.close()
 
 
-def test_a_flipped_bit_in_a_vote_is_found(filled):
+def test_bit_flip_in_vote_is_detected(filled):
     flip_a_bit(filled / "data.mdb", b"candidate-s2")
 
     with pytest.raises(CorruptStoreError, match=r"LastVoteCand.*move its data directory away"):
         LMDBStore(filled)
 
 
-def test_a_vote_that_a_damaged_page_hides_is_missed(filled):
-    """Else it would count as not given.  One bit of a page's pointer to its record is enough."""
+def test_vote_hidden_by_corrupt_page_is_detected(filled):
+    """Otherwise the vote would appear never to have been cast. One bad bit in a record pointer is enough."""
     data = bytearray((filled / "data.mdb").read_bytes())
     for found in re.finditer(b"uLastVoteCand", bytes(data)):
         page, node = found.start() // 4096 * 4096, found.start() % 4096 - 8
         pointers = struct.unpack_from("<9H", data, page + 16)
-        if node in pointers:  # the pointer beside it takes its place
+        if node in pointers:  # overwrite the pointer with its neighbor
             at = pointers.index(node)
             struct.pack_into("<H", data, page + 16 + 2 * at, pointers[at - 1 if at else 1])
     (filled / "data.mdb").write_bytes(data)
@@ -187,7 +187,7 @@ def test_a_vote_that_a_damaged_page_hides_is_missed(filled):
         LMDBStore(filled)
 
 
-def test_a_record_in_another_ones_place_is_found(filled):
+def test_record_under_wrong_key_is_detected(filled):
     env = lmdb.open(str(filled), max_dbs=2)
     logs = env.open_db(b"logs", create=False)
     with env.begin(write=True) as txn:
@@ -200,14 +200,14 @@ def test_a_record_in_another_ones_place_is_found(filled):
     store.close()
 
 
-def test_a_right_checksum_over_another_entry_is_found():
+def test_wrong_entry_with_valid_checksum_is_detected():
     key, value = records.encode_block(7, [Log(8, 1).encoded])
     with pytest.raises(CorruptStoreError, match="7 contains the data of entry 8"):
         records.read_block(key, value).log(7)
 
 
 @pytest.mark.parametrize("percent", [90, 50, 10])
-def test_a_truncated_file_is_refused_instead_of_killing_the_process(filled, percent):
+def test_truncated_file_is_rejected_instead_of_killing_process(filled, percent):
     file = filled / "data.mdb"
     os.truncate(file, file.stat().st_size * percent // 100)
     out = run(
@@ -217,8 +217,8 @@ def test_a_truncated_file_is_refused_instead_of_killing_the_process(filled, perc
     assert "truncated" in out and "rejoins as a new member" in out
 
 
-def test_a_commit_whose_last_write_failed_leaves_a_healthy_store(path):
-    """LMDB then puts the page's old number back, but not what it refers to: that is of the failed commit."""
+def test_commit_whose_last_write_failed_leaves_healthy_store(path):
+    """LMDB then restores the meta page's old transaction ID, but the page still refers to the failed commit."""
     store = LMDBStore(path, sync=False)
     for number in range(5):
         store.set(b"vote", b"n%d" % number)
@@ -235,8 +235,8 @@ def test_a_commit_whose_last_write_failed_leaves_a_healthy_store(path):
 
 
 @pytest.mark.parametrize("small_commits", [1, 2])
-def test_the_newer_meta_page_decides_how_long_the_file_must_be(path, small_commits):
-    # Commits take turns on the two pages.
+def test_newer_meta_page_determines_required_file_size(path, small_commits):
+    # Commits alternate between the two meta pages.
     store = LMDBStore(path, sync=False)
     for index in range(1, small_commits + 1):
         store.store_log(entries(index, index)[0])
@@ -248,11 +248,12 @@ def test_the_newer_meta_page_decides_how_long_the_file_must_be(path, small_commi
         lmdb_file.check_data_file(path / "data.mdb")
 
 
-def test_a_file_that_lacks_nothing_but_free_pages_is_healthy(path, monkeypatch):
-    """LMDB does not write a page that the transaction which took it from the file's end has freed."""
-    monkeypatch.setattr(journal, "LARGEST_RECORD", 0)  # each entry is a commit
+def test_file_missing_only_free_pages_is_healthy(path, monkeypatch):
+    """LMDB does not write a page that one transaction both allocates at the end of the file and frees."""
+    monkeypatch.setattr(journal, "LARGEST_RECORD", 0)  # commit each entry directly to LMDB
     store = LMDBStore(path, sync=False)
-    steps = [39, -20, 42, 9, 31, -36, 38, 60, -116, 49, -128, 36, -27, -15]  # append, or replace from there
+    # positive: append that many; negative: replace from that index
+    steps = [39, -20, 42, 9, 31, -36, 38, 60, -116, 49, -128, 36, -27, -15]
     for term, step in enumerate(steps, 1):
         last = store.last_index()
         for index in range(last + 1, last + step + 1):
@@ -277,8 +278,8 @@ def test_a_file_that_lacks_nothing_but_free_pages_is_healthy(path, monkeypatch):
     store.close()
 
 
-def test_a_free_list_that_keeps_pages_it_no_longer_needs_is_healthy(path):
-    """LMDB does not make a record smaller that it has just written: it may do so after much was deleted."""
+def test_free_list_record_with_surplus_pages_is_healthy(path):
+    """LMDB does not shrink a record that it has just written, which can happen after a large deletion."""
     store = LMDBStore(path, sync=False)
     store.set(b"CurrentTerm", b"0")
     for index in range(1, 21):
@@ -289,7 +290,7 @@ def test_a_free_list_that_keeps_pages_it_no_longer_needs_is_healthy(path):
     store.close()
     file = path / "data.mdb"
     findings = verify(str(file))
-    # The wording is no promise.  If it has changed, verify.py would refuse healthy files.
+    # The verifier's wording is not a stable API. If it changes, verify.py rejects healthy files.
     patterns = lmdb_file._VALUE_PAGES, lmdb_file._ALL_PAGES
     assert [sum(bool(one.fullmatch(found)) for found in findings) for one in patterns] == [1, 1]
     (finding,) = [one for one in findings if "OVPAGES" in one]
@@ -300,21 +301,21 @@ def test_a_free_list_that_keeps_pages_it_no_longer_needs_is_healthy(path):
 
     page = int(re.search(r"overflow page (\d+)", finding)[1])
     with file.open("r+b") as content:
-        content.seek(page * 4096 + 12)  # how many pages it has
+        content.seek(page * 4096 + 12)  # the page count in the overflow header
         content.write(struct.pack("=I", 3))
     with pytest.raises(CorruptStoreError, match="is corrupt"):
         LMDBStore(path)
 
 
-def test_a_page_that_is_neither_used_nor_free_is_no_damage(path):
-    """Known by the wording of lmdb's verifier, which is no promise: another version may need another word here."""
+def test_leaked_page_is_not_corruption(path):
+    """A leak is recognized by the wording of lmdb's verifier, which may change in another version."""
     store = LMDBStore(path, sync=False)
     store.set(b"CurrentTerm", b"0")
     for index in range(1, 4):
         store.store_logs([Log(index, 1, data=bytes(8_000_000))])
     store.close()
     file = path / "data.mdb"
-    with file.open("r+b") as content:  # one more page than is in use or free
+    with file.open("r+b") as content:  # add a page that is neither in use nor free
         metas = content.read(4096), content.read(4096)
         last_page = 16 + 24 + 2 * 48
         newest = max((0, 1), key=lambda n: struct.unpack_from("=Q", metas[n], last_page + 8))
@@ -354,27 +355,27 @@ for page in range(2, len(healthy) // 4096):
 
 
 @pytest.mark.parametrize("damage", ["zeros", "number of records"])
-def test_a_damaged_page_neither_hides_entries_nor_kills_the_process(filled, damage):
+def test_corrupt_page_neither_hides_entries_nor_kills_process(filled, damage):
     assert run(OPEN_DAMAGED, filled, damage).count("refused") > 15
 
 
 @pytest.mark.parametrize("size", [0, 1, 100, 4096, 5000])
-def test_an_emptied_file_is_never_an_empty_store(filled, size):
+def test_emptied_file_is_not_treated_as_empty_store(filled, size):
     os.truncate(filled / "data.mdb", size)
     with pytest.raises(CorruptStoreError, match=r"data\.mdb"):
         LMDBStore(filled)
 
 
-def test_a_missing_file_is_never_an_empty_store(filled):
+def test_missing_file_is_not_treated_as_empty_store(filled):
     (filled / "data.mdb").unlink()
-    for _ in range(2):  # and trying does not make one
+    for _ in range(2):  # the first attempt must not create the file
         with pytest.raises(CorruptStoreError, match=r"data\.mdb is missing, but .* rejoins as a new member"):
             LMDBStore(filled)
         assert not (filled / "data.mdb").exists()
 
 
 @pytest.mark.parametrize("page", [0, 1])
-def test_a_damaged_meta_page_is_refused(filled, page):
+def test_corrupt_meta_page_is_rejected(filled, page):
     with (filled / "data.mdb").open("r+b") as file:
         file.seek(page * 4096)
         file.write(bytes(4096))
@@ -382,20 +383,20 @@ def test_a_damaged_meta_page_is_refused(filled, page):
         LMDBStore(filled)
 
 
-def test_a_store_without_its_identity_is_refused_if_it_holds_anything(filled):
+def test_nonempty_store_without_identity_file_is_rejected(filled):
     (filled / "pyraft.identity").unlink()
     for _ in range(2):
         with pytest.raises(CorruptStoreError, match="identity"):
             LMDBStore(filled)
 
 
-def test_a_damaged_identity_is_refused(filled):
+def test_corrupt_identity_file_is_rejected(filled):
     (filled / "pyraft.identity").write_bytes(b"{")
     with pytest.raises(CorruptStoreError, match="identity"):
         LMDBStore(filled)
 
 
-def test_a_lost_lock_file_of_lmdb_does_not_matter(filled):
+def test_missing_lmdb_lock_file_is_harmless(filled):
     (filled / "lock.mdb").unlink()
     store = LMDBStore(filled)
     assert store.last_index() == 500
@@ -417,7 +418,7 @@ def half_made(path, *, marker, data):
     ("marker", "data"),
     [(False, None), (False, b""), (True, None), (True, b""), (True, b"\0" * 5000), (True, b"torn")],
 )
-def test_a_crash_while_the_store_was_made_leaves_one_that_opens(path, marker, data):
+def test_partially_created_store_can_be_opened(path, marker, data):
     half_made(path, marker=marker, data=data)
 
     store = LMDBStore(path)
@@ -431,8 +432,8 @@ def test_a_crash_while_the_store_was_made_leaves_one_that_opens(path, marker, da
 
 
 @pytest.mark.parametrize("call", ["fsync", "open_db", "_write_identity"])
-def test_a_crash_at_any_step_of_making_it_leaves_a_directory_that_opens(path, call):
-    # os._exit at the n-th call, for every n that there is.
+def test_crash_at_any_creation_step_leaves_directory_that_opens(path, call):
+    # Call os._exit at the nth call, for every possible n.
     program = """
 import lmdb
 from pyraft.logstore._lmdb import directory
@@ -470,7 +471,7 @@ LMDBStore(sys.argv[1])
 
 
 @pytest.mark.parametrize("made_by_the_user", [False, True])
-def test_the_directory_and_its_parents_are_synced_before_it_is_used(path, monkeypatch, made_by_the_user):
+def test_directory_and_parents_are_synced_before_use(path, monkeypatch, made_by_the_user):
     synced = []
     original = os.fsync
     monkeypatch.setattr(
@@ -488,34 +489,34 @@ def test_the_directory_and_its_parents_are_synced_before_it_is_used(path, monkey
     assert set(map(str, wanted)) <= set(synced)
 
 
-def test_another_servers_directory_is_refused_by_name(filled):
+def test_directory_of_another_server_is_rejected_with_both_ids(filled):
     with pytest.raises(ConfigError, match=r"'s1'.*'s2'"):
         LMDBStore(filled, server_id="s2")
     LMDBStore(filled, server_id="s1").close()
     LMDBStore(filled).close()
 
 
-def test_the_first_server_id_given_is_kept(path):
+def test_first_server_id_is_persisted(path):
     LMDBStore(path).close()
     LMDBStore(path, server_id="s1").close()
     with pytest.raises(ConfigError, match=r"'s1'.*'s2'"):
         LMDBStore(path, server_id="s2")
 
 
-def test_a_newer_format_is_refused(filled):
+def test_newer_format_is_rejected(filled):
     (filled / "pyraft.identity").write_text(json.dumps({"format": 3}))
     with pytest.raises(StorageError, match="format 3"):
         LMDBStore(filled)
 
 
-def test_a_path_that_is_a_file_is_a_storage_error(tmp_path):
+def test_path_to_regular_file_raises_storage_error(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(StorageError):
         LMDBStore(tmp_path / "file")
 
 
 @pytest.mark.parametrize("sizes", [{"map_size": 1}, {"max_map_size": 100}])
-def test_a_map_too_small_for_anything_is_refused(path, sizes):
+def test_too_small_map_size_is_rejected(path, sizes):
     with pytest.raises(ConfigError, match=f"{next(iter(sizes))} must be at least 65536"):
         LMDBStore(path, **sizes)
     with pytest.raises(ConfigError):
@@ -523,10 +524,10 @@ def test_a_map_too_small_for_anything_is_refused(path, sizes):
     LMDBStore(path, map_size=65536).close()
 
 
-# One process at a time
+# Locking
 
 
-def test_a_second_opener_in_this_process_is_told_so(path):
+def test_second_open_in_same_process_is_rejected(path):
     store = LMDBStore(path, server_id="s1")
     with pytest.raises(StorageError, match=rf"process {os.getpid()}, which is this process \(server 's1'\)"):
         LMDBStore(path, server_id="s1")
@@ -534,14 +535,14 @@ def test_a_second_opener_in_this_process_is_told_so(path):
     LMDBStore(path).close()
 
 
-def test_a_second_process_is_told_who_has_it(path):
+def test_open_from_second_process_reports_lock_holder(path):
     store = LMDBStore(path)
     out = run("try: LMDBStore(sys.argv[1])\nexcept StorageError as error: print(error)", path)
     assert f"in use by process {os.getpid()}" in out
     store.close()
 
 
-def test_a_lock_file_that_somebody_removed_lets_nobody_in(path):
+def test_removing_lock_file_does_not_allow_second_open(path):
     store = LMDBStore(path)
     store.store_logs(entries(1, 3))
     (path / "pyraft.lock").unlink()
@@ -558,14 +559,14 @@ def test_a_lock_file_that_somebody_removed_lets_nobody_in(path):
     store.close()
 
 
-def test_a_refused_opening_leaves_the_lock_free(filled):
+def test_rejected_open_releases_lock(filled):
     with pytest.raises(ConfigError):
         LMDBStore(filled, server_id="s2")
     out = run("store = LMDBStore(sys.argv[1]); print(store.last_index())", filled)
     assert out == "500\n"
 
 
-def test_a_forked_child_can_do_nothing_with_it(path):
+def test_forked_child_cannot_use_store(path):
     out = run(
         """
 store = LMDBStore(sys.argv[1])
@@ -602,7 +603,7 @@ print(LMDBStore(sys.argv[1]).last_index())
     assert out == "still locked\n2\n"
 
 
-def test_a_child_that_outlives_its_parent_does_not_keep_the_lock(path):
+def test_child_that_outlives_parent_does_not_keep_lock(path):
     reading, writing = os.pipe()
     parent = subprocess.Popen(
         [
@@ -633,10 +634,10 @@ os._exit(0)
     parent.stdout.close()
 
 
-# Room
+# Capacity
 
 
-def test_the_map_grows_while_readers_read(path):
+def test_map_grows_during_concurrent_reads(path):
     store = LMDBStore(path, map_size=64 * KIB, sync=False)
     store.store_logs(entries(1, 10))
     done = threading.Event()
@@ -665,14 +666,14 @@ def test_the_map_grows_while_readers_read(path):
     store.close()
 
 
-def test_one_batch_may_need_several_doublings(path):
+def test_one_batch_can_double_map_several_times(path):
     store = LMDBStore(path, map_size=64 * KIB, sync=False)
     store.store_logs(entries(1, 5, size=1 << 20))
     assert store.last_index() == 5
     store.close()
 
 
-def test_beyond_max_map_size_nothing_is_stored_and_deleting_makes_room(path):
+def test_write_beyond_max_map_size_fails_until_entries_are_deleted(path):
     store = LMDBStore(path, map_size=64 * KIB, max_map_size=1 << 20, sync=False)
     store.store_logs(entries(1, 400, size=1000))
 
@@ -690,7 +691,7 @@ def test_beyond_max_map_size_nothing_is_stored_and_deleting_makes_room(path):
     store.close()
 
 
-def test_a_map_that_this_process_cannot_have_leaves_the_store_as_it_was(path):
+def test_map_growth_beyond_address_space_leaves_store_unchanged(path):
     out = run(
         """
 import resource
@@ -711,7 +712,7 @@ store.close()
     assert out == "True\nTrue True\n"
 
 
-def test_a_map_size_that_cannot_be_had_is_explained(path):
+def test_map_size_beyond_address_space_is_explained(path):
     limit = (2 << 30, resource.RLIM_INFINITY)
     out = run(
         "try: LMDBStore(sys.argv[1])\nexcept StorageError as error: print(error)",
@@ -742,7 +743,7 @@ store.close()
 """
 
 
-def test_a_full_disk_is_store_full_and_reopening_clears_it(tmp_path):
+def test_full_disk_raises_store_full_until_reopened(tmp_path):
     mounted = tmp_path / "disk"
     mounted.mkdir()
     mount = ["unshare", "-Urm", "sh", "-c", 'mount -t tmpfs -o size=2m tmpfs "$0" && exec "$@"', str(mounted)]
@@ -756,12 +757,12 @@ def test_a_full_disk_is_store_full_and_reopening_clears_it(tmp_path):
     assert done.stdout == "full True\nTrue True\nTrue\nTrue\n", done.stderr
 
 
-# Failure
+# Write failures
 
 
 def lmdb_error(kind, code):
     error = kind("mdb_txn_commit", code)
-    error.code = code  # as where lmdb itself raises it
+    error.code = code  # set as lmdb itself does
     return error
 
 
@@ -775,7 +776,7 @@ def lmdb_error(kind, code):
     ],
     ids=["no space", "quota", "I/O error", "panic"],
 )
-def test_a_failed_commit_latches_the_store_until_it_is_reopened(path, monkeypatch, error, kind):
+def test_failed_commit_blocks_writes_until_store_is_reopened(path, monkeypatch, error, kind):
     store = LMDBStore(path)
     store.store_logs(entries(1, 3))
     store.set(b"k", b"before")
@@ -809,7 +810,7 @@ def test_a_failed_commit_latches_the_store_until_it_is_reopened(path, monkeypatc
     store.close()
 
 
-def test_on_a_mac_the_last_page_is_flushed_too(path, monkeypatch):
+def test_macos_also_flushes_last_page(path, monkeypatch):
     flushed = []
 
     class Environment:
@@ -825,21 +826,21 @@ def test_on_a_mac_the_last_page_is_flushed_too(path, monkeypatch):
     monkeypatch.setattr(store._environment, "env", Environment())
     monkeypatch.setattr(store._environment, "_flushes_again", False)
     store.set(b"CurrentTerm", b"7")
-    assert not flushed  # LMDB has seen to it
+    assert not flushed  # LMDB has already flushed it
     monkeypatch.setattr(store._environment, "_flushes_again", True)
     store.set(b"CurrentTerm", b"8")
     assert flushed == [True]
     store.close()
 
 
-def test_names_that_a_killed_process_has_left_are_made_durable(filled, monkeypatch):
+def test_directory_entries_left_by_killed_process_are_synced(filled, monkeypatch):
     synced = []
     monkeypatch.setattr(directory, "sync_directory", synced.append)
     LMDBStore(filled).close()
     assert filled in synced
 
 
-def test_a_signal_between_commit_and_publishing_latches_too(path, monkeypatch):
+def test_signal_between_commit_and_publish_blocks_writes(path, monkeypatch):
     store = LMDBStore(path)
 
     def commit_and_interrupt(txn):
@@ -855,11 +856,11 @@ def test_a_signal_between_commit_and_publishing_latches_too(path, monkeypatch):
         store.store_logs(entries(1, 1))
     store.close()
     store = LMDBStore(path)
-    assert store.last_index() == 3  # what was being written may be there
+    assert store.last_index() == 3  # the interrupted write may have been stored
     store.close()
 
 
-def test_a_write_that_fails_half_way_leaves_nothing(path, monkeypatch):
+def test_write_that_fails_halfway_is_rolled_back(path, monkeypatch):
     store = LMDBStore(path)
     store.store_logs(entries(1, 5))
 
@@ -880,7 +881,7 @@ def test_a_write_that_fails_half_way_leaves_nothing(path, monkeypatch):
 
 
 @pytest.mark.parametrize("indexes", [[0], [2, 2], [3, 2], [-1], [2**64]])
-def test_indexes_that_do_not_ascend_are_refused(path, indexes):
+def test_non_ascending_indexes_are_rejected(path, indexes):
     store = LMDBStore(path)
     with pytest.raises(ConfigError):
         store.store_logs([Log(index, 1, encoded=b"") for index in indexes])
@@ -888,7 +889,7 @@ def test_indexes_that_do_not_ascend_are_refused(path, indexes):
     store.close()
 
 
-def test_a_key_too_long_is_refused_and_the_longest_works(path):
+def test_longest_key_works_and_longer_key_is_rejected(path):
     store = LMDBStore(path)
     store.set(b"k" * 510, b"v")
     assert store.get(b"k" * 510) == b"v"
@@ -901,7 +902,7 @@ def test_a_key_too_long_is_refused_and_the_longest_works(path):
 # Closing
 
 
-def test_a_closed_store_says_so(path):
+def test_calls_on_closed_store_raise(path):
     store = LMDBStore(path)
     store.store_logs(entries(1, 1))
     store.close()
@@ -929,8 +930,8 @@ def fail_to_write(store):
 
 
 @pytest.mark.parametrize("act", [LMDBStore.close, grow, fail_to_write])
-def test_what_a_reader_inside_would_not_survive_waits_for_it(path, act):
-    # Closing and growing take the memory away; py-lmdb's abort would wait without end.
+def test_close_grow_and_abort_wait_for_active_reader(path, act):
+    # Closing and growing unmap the reader's memory, and py-lmdb's abort would wait forever.
     store = LMDBStore(path, map_size=1 << 20)
     store.store_logs(entries(1, 1))
     inside, leave = threading.Event(), threading.Event()
@@ -961,10 +962,10 @@ def test_what_a_reader_inside_would_not_survive_waits_for_it(path, act):
     store.close()
 
 
-# What restarts rely on
+# State that restarts rely on
 
 
-def test_configurations_written_by_a_failed_change_are_not_remembered(path, monkeypatch):
+def test_failed_write_does_not_change_configuration_indexes(path, monkeypatch):
     store = LMDBStore(path)
     store.store_logs([Log(1, 1, LogType.CONFIGURATION), *entries(2, 3)])
 
@@ -981,7 +982,7 @@ def test_configurations_written_by_a_failed_change_are_not_remembered(path, monk
     store.close()
 
 
-def test_entries_of_one_block_can_be_cut_at_any_place(path):
+def test_block_can_be_split_at_any_entry(path):
     store = LMDBStore(path, sync=False)
     store.store_logs(entries(1, 20))  # one block
     store.close()
@@ -1001,7 +1002,7 @@ def test_entries_of_one_block_can_be_cut_at_any_place(path):
     store.close()
 
 
-def test_the_figures_say_how_full_it_is(path):
+def test_stats_report_space_usage(path):
     store = LMDBStore(path, map_size=1 << 20, sync=False)
     store.store_logs(entries(5, 104, size=2000))
     figures = store.stats()
@@ -1015,16 +1016,16 @@ def test_the_figures_say_how_full_it_is(path):
 
 
 def left_by_a_kill(path, to):
-    """The files of a store that is open, as a killed process leaves them."""
+    """Copy the files of an open store, as a killed process would leave them."""
     shutil.copytree(path, to)
     return to
 
 
-def test_small_batches_at_the_end_go_to_the_journal_and_are_there_after_a_kill(path, tmp_path):
+def test_small_appends_go_to_journal_and_survive_kill(path, tmp_path):
     store = LMDBStore(path)
     store.store_logs([Log(1, 1, LogType.CONFIGURATION, b"c"), *entries(2, 10)])
     store.stage_commit_index(7)
-    store.replace_suffix(entries(11, 15))  # what a follower appends with
+    store.replace_suffix(entries(11, 15))  # followers append through this method
     assert store.stats()["journal_bytes"] == 2 * 4096
     assert store._environment.env.begin().stat(store._environment.logs)["entries"] == 0
 
@@ -1040,7 +1041,7 @@ def test_small_batches_at_the_end_go_to_the_journal_and_are_there_after_a_kill(p
     store.close()
 
 
-def test_a_full_journal_is_taken_over_with_the_batch_that_found_no_room(path, tmp_path):
+def test_full_journal_is_moved_to_database_with_overflowing_batch(path, tmp_path):
     store = LMDBStore(path, sync=False)
     index = 0
     while store.stats()["journal_bytes"] or not index:
@@ -1056,7 +1057,7 @@ def test_a_full_journal_is_taken_over_with_the_batch_that_found_no_room(path, tm
     store.close()
 
 
-def test_a_store_that_was_closed_well_is_all_in_the_database(path):
+def test_clean_close_moves_journal_to_database(path):
     store = LMDBStore(path)
     store.store_logs([*entries(1, 2), Log(3, 1, LogType.CONFIGURATION)])
     store.stage_commit_index(2)
@@ -1086,7 +1087,7 @@ def test_a_store_that_was_closed_well_is_all_in_the_database(path):
         lambda store: store.store_logs(entries(40, 41)),
     ],
 )
-def test_a_kill_after_any_change_to_a_log_with_a_tail_brings_back_what_was_there(path, tmp_path, cut):
+def test_any_change_to_log_with_journal_tail_survives_kill(path, tmp_path, cut):
     store = LMDBStore(path, sync=False)
     store.store_logs(entries(1, 20, size=4000))  # in the database
     for index in range(21, 31):
@@ -1112,7 +1113,7 @@ def everything(store):
     return store.first_index(), store.last_index(), store.configuration_indexes(), held
 
 
-def test_batches_with_gaps_and_a_log_that_begins_anywhere_survive_a_kill(path, tmp_path):
+def test_batches_with_gaps_and_arbitrary_first_index_survive_kill(path, tmp_path):
     gaps = [*entries(7, 8), *entries(11, 12)]
     store = LMDBStore(path)
     store.store_logs(gaps)
@@ -1127,7 +1128,7 @@ def test_batches_with_gaps_and_a_log_that_begins_anywhere_survive_a_kill(path, t
     store.close()
 
 
-def test_compaction_below_the_tail_leaves_the_journal_alone(path):
+def test_compaction_below_tail_leaves_journal_unchanged(path):
     store = LMDBStore(path, sync=False)
     store.store_logs(entries(1, 20, size=4000))
     store.store_logs(entries(21, 22))
@@ -1137,8 +1138,8 @@ def test_compaction_below_the_tail_leaves_the_journal_alone(path):
     store.close()
 
 
-def test_a_reader_whose_log_changed_under_it_looks_again(path, monkeypatch):
-    """It has looked at the tail; then the writer replaces that, and only then the reader opens its view."""
+def test_reader_retries_when_log_changes_concurrently(path, monkeypatch):
+    """The writer replaces the tail after the reader has read it and before the reader opens its transaction."""
     store = LMDBStore(path, sync=False)
     store.store_logs(entries(1, 20, size=4000))
     store.store_logs(entries(21, 25))
@@ -1157,8 +1158,8 @@ def test_a_reader_whose_log_changed_under_it_looks_again(path, monkeypatch):
     store.close()
 
 
-def test_a_reader_is_told_when_what_the_disk_holds_is_open(path, monkeypatch):
-    """The commit took the tail over, and nobody will say so: to look again would never end."""
+def test_reader_fails_when_disk_state_is_unknown(path, monkeypatch):
+    """The commit moved the tail into the database but is never published, so retrying would loop forever."""
     store = LMDBStore(path)
     store.store_logs(entries(1, 5))
 
@@ -1176,8 +1177,10 @@ def test_a_reader_is_told_when_what_the_disk_holds_is_open(path, monkeypatch):
     store.close()
 
 
-def test_readers_beside_a_writer_never_see_a_mixture(path):
-    """Each batch is of one term and replaces the end of the log, so terms must never fall with the index."""
+def test_concurrent_readers_never_see_mix_of_old_and_new_entries(path):
+    """Each batch has a single term and replaces the end of the log, so terms must never decrease with the
+    index.
+    """
     store = LMDBStore(path, sync=False)
     store.store_logs(entries(1, 100, term=1))
     done, wrong = threading.Event(), []
@@ -1217,7 +1220,7 @@ def test_readers_beside_a_writer_never_see_a_mixture(path):
     ],
     ids=["no space", "I/O error", "signal"],
 )
-def test_a_write_to_the_journal_that_fails_latches_the_store(path, monkeypatch, error, kind):
+def test_failed_journal_write_blocks_further_writes(path, monkeypatch, error, kind):
     store = LMDBStore(path)
     store.store_logs(entries(1, 3))
 
@@ -1241,7 +1244,7 @@ def test_a_write_to_the_journal_that_fails_latches_the_store(path, monkeypatch, 
     store.close()
 
 
-def test_a_signal_after_the_journals_write_latches_too(path, monkeypatch):
+def test_signal_after_journal_write_blocks_further_writes(path, monkeypatch):
     store = LMDBStore(path)
     write = store._journal._write
 
@@ -1261,7 +1264,7 @@ def test_a_signal_after_the_journals_write_latches_too(path, monkeypatch):
     store.close()
 
 
-def test_what_the_journal_takes_the_database_will_have_room_for(path):
+def test_journal_accepts_only_what_fits_in_database(path):
     store = LMDBStore(path, map_size=64 * KIB, max_map_size=512 * KIB, sync=False)
     index = 1
     try:
@@ -1280,7 +1283,7 @@ def test_what_the_journal_takes_the_database_will_have_room_for(path):
     store.close()
 
 
-def test_a_tail_that_the_database_cannot_take_stays_in_the_journal(path, monkeypatch):
+def test_tail_stays_in_journal_if_database_is_full(path, monkeypatch):
     store = LMDBStore(path)
     store.store_logs(entries(1, 3))
 
@@ -1306,7 +1309,7 @@ def test_a_tail_that_the_database_cannot_take_stays_in_the_journal(path, monkeyp
     ],
     ids=["missing", "cut off", "flipped"],
 )
-def test_a_damaged_journal_is_refused(path, tmp_path, damage, finding):
+def test_corrupt_journal_is_rejected(path, tmp_path, damage, finding):
     store = LMDBStore(path)
     store.store_logs(entries(1, 3))
     killed = left_by_a_kill(path, tmp_path / "killed")
@@ -1319,11 +1322,11 @@ def test_a_damaged_journal_is_refused(path, tmp_path, damage, finding):
             LMDBStore(killed)
 
 
-def test_an_older_database_beside_its_journal_is_refused(path, tmp_path):
+def test_database_older_than_its_journal_is_rejected(path, tmp_path):
     store = LMDBStore(path)
     store.store_logs(entries(1, 3))
     shutil.copy(path / "data.mdb", tmp_path / "older")
-    store.delete_range(3, 3)  # takes the tail over
+    store.delete_range(3, 3)  # moves the tail into the database
     store.store_logs(entries(3, 3, term=2))
     killed = left_by_a_kill(path, tmp_path / "killed")
     store.close()
@@ -1333,7 +1336,7 @@ def test_an_older_database_beside_its_journal_is_refused(path, tmp_path):
         LMDBStore(killed)
 
 
-def test_an_older_database_is_refused_after_its_server_was_shut_down_well(path, tmp_path):
+def test_older_database_is_rejected_after_clean_shutdown(path, tmp_path):
     for first in (1, 4, 7, 10):
         store = LMDBStore(path)
         store.store_logs(entries(first, first + 2))
@@ -1346,7 +1349,7 @@ def test_an_older_database_is_refused_after_its_server_was_shut_down_well(path, 
         LMDBStore(path)
 
 
-def test_a_lock_file_that_cannot_be_opened_is_named(path):
+def test_error_names_lock_file_that_cannot_be_opened(path):
     LMDBStore(path).close()
     (path / "lock.mdb").unlink()
     (path / "lock.mdb").mkdir()
@@ -1354,7 +1357,7 @@ def test_a_lock_file_that_cannot_be_opened_is_named(path):
         LMDBStore(path)
 
 
-def test_files_of_another_server_are_refused(tmp_path):
+def test_files_of_another_server_are_rejected(tmp_path):
     for id in ("n1", "n2"):
         store = LMDBStore(tmp_path / id, server_id=id)
         store.set(b"vote", id.encode())
@@ -1366,7 +1369,7 @@ def test_files_of_another_server_are_refused(tmp_path):
         LMDBStore(tmp_path / "n1", server_id="n1")
 
 
-def test_a_journal_that_goes_on_elsewhere_is_refused(path, tmp_path):
+def test_journal_not_contiguous_with_database_is_rejected(path, tmp_path):
     store = LMDBStore(path)
     store.store_logs(entries(1, 3))
     killed = left_by_a_kill(path, tmp_path / "killed")
@@ -1382,7 +1385,7 @@ def test_a_journal_that_goes_on_elsewhere_is_refused(path, tmp_path):
 
 
 def without_journal(path):
-    """Make of a closed store what a version before the journal left."""
+    """Convert a closed store to format 1, which has no journal."""
     (path / "pyraft.journal").unlink()
     identity = json.loads((path / "pyraft.identity").read_text())
     (path / "pyraft.identity").write_text(json.dumps({**identity, "format": 1}))
@@ -1392,7 +1395,7 @@ def without_journal(path):
     env.close()
 
 
-def test_a_database_that_has_forgotten_its_journal_is_refused(filled):
+def test_database_without_record_of_its_journal_is_rejected(filled):
     identity = (filled / "pyraft.identity").read_bytes()
     without_journal(filled)
     (filled / "pyraft.identity").write_bytes(identity)
@@ -1401,7 +1404,7 @@ def test_a_database_that_has_forgotten_its_journal_is_refused(filled):
 
 
 @pytest.mark.parametrize("leftover", [None, b"", b"torn"])
-def test_a_store_from_before_the_journal_is_read_and_gets_one(filled, tmp_path, leftover):
+def test_format_1_store_is_read_and_gains_journal(filled, tmp_path, leftover):
     without_journal(filled)
     if leftover is not None:
         (filled / "pyraft.journal").write_bytes(leftover)
@@ -1414,7 +1417,7 @@ def test_a_store_from_before_the_journal_is_read_and_gets_one(filled, tmp_path, 
     assert (identity["format"], identity["server_id"]) == (2, "s1")
 
 
-def test_a_store_from_before_that_fills_its_map_gets_its_journal_nonetheless(path):
+def test_format_1_store_with_full_map_gains_journal(path):
     for count in (30, 60, 100, 200):
         home = path / str(count)
         home.mkdir(parents=True)
@@ -1431,7 +1434,7 @@ def test_a_store_from_before_that_fills_its_map_gets_its_journal_nonetheless(pat
         store.close()
 
 
-def test_what_the_process_before_has_written_is_durable_before_it_is_believed(path, monkeypatch):
+def test_writes_of_previous_process_are_synced_before_use(path, monkeypatch):
     store = LMDBStore(path)
     store.store_logs(entries(1, 3))
     store.store_logs(entries(4, 6))
@@ -1466,7 +1469,7 @@ def test_what_the_process_before_has_written_is_durable_before_it_is_believed(pa
     store.close()
 
 
-def test_a_journal_alone_is_never_an_empty_store(filled):
+def test_journal_without_database_is_not_treated_as_empty_store(filled):
     (filled / "data.mdb").unlink()
     (filled / "pyraft.identity").unlink()
     for _ in range(2):
@@ -1476,14 +1479,14 @@ def test_a_journal_alone_is_never_an_empty_store(filled):
             LMDBStore(filled)
 
 
-def test_a_marker_that_a_crash_left_is_taken_away(filled):
+def test_creation_marker_left_by_crash_is_removed(filled):
     (filled / "pyraft.creating").touch()
     LMDBStore(filled).close()
     assert not (filled / "pyraft.creating").exists()
 
 
 @pytest.mark.parametrize("call", ["fsync", "_write_identity"])
-def test_a_crash_while_the_journal_is_added_leaves_a_store_that_opens(filled, tmp_path, call):
+def test_crash_while_adding_journal_leaves_store_that_opens(filled, tmp_path, call):
     without_journal(filled)
     program = """
 from pyraft.logstore._lmdb import directory
@@ -1524,13 +1527,13 @@ LMDBStore(sys.argv[1]).close()
     ],
     ids=["short", "empty", "with a gap"],
 )
-def test_a_record_that_no_append_made_is_refused(record, finding):
+def test_invalid_journal_record_is_rejected(record, finding):
     with pytest.raises(CorruptStoreError, match=finding):
         records.decode_append(record)
 
 
-def test_a_killed_reader_of_another_process_does_not_make_the_file_grow(path):
-    """An operator's tool, for example.  Its place in LMDB's table would keep all later pages from being reused."""
+def test_killed_reader_in_another_process_does_not_grow_file(path):
+    """The stale reader slot of an operator's tool, for example, would prevent reuse of all later pages."""
     store = LMDBStore(path, sync=False, map_size=32 << 20)
 
     def write(first):
@@ -1547,11 +1550,11 @@ def test_a_killed_reader_of_another_process_does_not_make_the_file_grow(path):
         sizes.append((path / "data.mdb").stat().st_size)
 
     assert sizes[-1] == sizes[1]
-    assert sizes[-1] < 8 << 20  # of 28 that were written since
+    assert sizes[-1] < 8 << 20  # although 28 MB were written since
     store.close()
 
 
 @pytest.mark.parametrize("page_bytes", [4096, 16384, 65536])
-def test_room_is_kept_for_pages_of_every_size(page_bytes):
-    """The transaction that takes a record over changes at least a leaf, a branch and the free list in each database."""
+def test_space_is_reserved_for_every_page_size(page_bytes):
+    """Moving a journal record changes at least a leaf, a branch and the free list in each database."""
     assert environment.room_for_tail(0, page_bytes) >= 10 * page_bytes

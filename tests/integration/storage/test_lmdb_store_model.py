@@ -1,4 +1,4 @@
-"""Any sequence of calls leaves LMDBStore with what a dict would hold, also after reopening."""
+"""Model-based test: after any sequence of calls and reopens, ``LMDBStore`` holds the same data as a dict."""
 
 from __future__ import annotations
 
@@ -26,8 +26,9 @@ class StoreMachine(RuleBasedStateMachine):
     def open_new(self):
         self.home = Path(tempfile.mkdtemp(prefix="pyraft-model-"))
         self.kept = records.BLOCK_BYTES, journal.FILE_BYTES, journal.LARGEST_RECORD
-        records.BLOCK_BYTES = 1000  # so that batches make several
-        journal.FILE_BYTES, journal.LARGEST_RECORD = 8 * journal.BLOCK, 10_000  # so that it is full soon
+        records.BLOCK_BYTES = 1000  # so that a batch spans several blocks
+        # So that the journal fills quickly.
+        journal.FILE_BYTES, journal.LARGEST_RECORD = 8 * journal.BLOCK, 10_000
         self.model: dict[int, Log] = {}
         self.values: dict[bytes, bytes] = {}
         self.term = 0
@@ -42,7 +43,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def entries(self, indexes, size, type=LogType.COMMAND):
         self.term += 1
-        self.committed = max(self.committed, self.staged)  # stored with what follows
+        self.committed = max(self.committed, self.staged)  # the staged index is stored with the next write
         return [Log(index, self.term, type, bytes([index % 256]) * size) for index in indexes]
 
     @rule(count=st.integers(1, 40), size=SIZES, type=TYPES)
@@ -84,7 +85,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule()
     def reopen_as_after_a_kill(self):
-        """From the files as they are, which is what a killed process leaves."""
+        """Reopen from a copy of the open store's files, as a killed process would leave them."""
         home = Path(tempfile.mkdtemp(prefix="pyraft-model-"))
         shutil.copytree(self.home, home, dirs_exist_ok=True)
         self.store.close()
@@ -133,7 +134,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @invariant()
     def the_file_is_as_long_as_it_says(self):
-        # Or the next opening would take a healthy store for a truncated one.
+        # Otherwise the next open would mistake a healthy store for a truncated one.
         if hasattr(self, "store"):
             verify.check_data_file(self.home / "data.mdb")
 

@@ -1,4 +1,4 @@
-"""Somebody deletes, moves or replaces the directory of a server that runs."""
+"""Tests for deleting, moving or replacing the data directory of a running server."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def open_servers(home, *ids):
     }
 
 
-def test_a_server_alone_stops_and_says_that_its_directory_is_gone(tmp_path):
-    """Nobody asks anything of it meanwhile."""
+def test_single_server_stops_and_reports_deleted_directory(tmp_path):
+    """The server detects the loss while idle."""
     (server,) = open_servers(tmp_path, "n1").values()
     with server:
         server.wait_for_leader(PATIENCE)
@@ -64,7 +64,7 @@ def test_a_server_alone_stops_and_says_that_its_directory_is_gone(tmp_path):
         assert f"{tmp_path / 'n1'} was deleted or moved" in str(server.failure)
 
 
-def test_a_follower_and_a_leader_stop_and_the_others_go_on(tmp_path):
+def test_follower_and_leader_that_lose_directories_stop_and_others_continue(tmp_path):
     servers = open_servers(tmp_path, "n1", "n2", "n3", "n4", "n5")
     for server in servers.values():
         server.start()
@@ -83,8 +83,8 @@ def test_a_follower_and_a_leader_stop_and_the_others_go_on(tmp_path):
             server.shutdown().result(PATIENCE)
 
 
-def test_snapshots_that_are_deleted_alone_are_replaced_by_a_new_one(tmp_path):
-    """The log does not begin with the first entry any more, so nothing else holds the state."""
+def test_deleted_snapshots_are_replaced_by_new_snapshot(tmp_path):
+    """The log has been compacted, so nothing else on disk holds the state."""
     settings = Config(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.1, trailing_logs=0)
     for commands, expected in ((10, 10), (0, 10)):
         fsm = Recorder()
