@@ -1,12 +1,12 @@
-# Needs make, a POSIX shell and a Python of 3.11 or newer with venv; everything else goes into $(VENV).
+# Requires make, a POSIX shell and Python 3.11 or newer with venv. All other tools are installed in $(VENV).
 
 VENV ?= .venv
-# The interpreter that $(VENV) is made with; empty: tools/make_env.sh looks for one.
+# The interpreter used to create $(VENV). If empty, tools/make_env.sh searches for one.
 PYTHON ?=
-# More arguments for the program behind demo, test and bench:  make test ARGS="-k election -x"
+# Extra arguments for targets such as demo, test and bench, for example: make test ARGS="-k election -x"
 ARGS ?=
 
-# The commit that bench-compare compares with.
+# The baseline commit for bench-compare.
 BASE ?=
 
 STAMP := $(VENV)/.installed
@@ -15,7 +15,7 @@ PLOTS := $(VENV)/.plots-installed
 VENV_PY := $(VENV)/bin/python
 VENV_PY_ABS := $(if $(filter /%,$(VENV)),$(VENV_PY),$(CURDIR)/$(VENV_PY))
 
-# Tests start interpreters by the hundred: with this set, each compiles anew all that it imports.
+# The tests start hundreds of interpreters. With this variable set, each would recompile all of its imports.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
@@ -23,47 +23,47 @@ unexport PYTHONDONTWRITEBYTECODE
 .SUFFIXES:
 
 help:
-	@echo 'make demo         run three servers, stop the leader, and watch the others go on'
-	@echo 'make test         run all tests           (ARGS="-k election -x" goes to pytest)'
+	@echo 'make demo         run three servers, stop the leader, and watch the failover'
+	@echo 'make test         run all tests           (ARGS="-k election -x" is passed to pytest)'
 	@echo 'make test-fast    run the unit tests and a few simulated seeds (about a minute)'
-	@echo 'make test-tcp     the tests of whole clusters once more, over TCP (two minutes)'
-	@echo 'make check        everything else that must hold: the six checks below'
-	@echo '  make lint         formatting and lint'
-	@echo '  make types        mypy --strict'
-	@echo '  make layers       who may import whom'
-	@echo '  make proto-check  the generated code is what protos/ gives'
-	@echo '  make wheel-check  the built package works without this folder'
-	@echo '  make simulate-some   a few seeds of the simulator, half a minute'
-	@echo 'make simulate     300 seeds of the simulator, or as many as fit into 8 minutes'
-	@echo 'make night        seeds until stopped; goes on where it stopped: simulation-results/'
-	@echo 'make mutants      plant bugs in copies of the library: does the simulator find them? (two hours)'
-	@echo 'make planted      the same for the store, recovery, wake-ups and rules, and the tests of those (half an hour)'
-	@echo 'make workloads    locks, sets, queues, watches while servers and programs are killed and frozen (ARGS="--seconds 600 locks")'
-	@echo 'make interop      clusters of Python and Go servers, at length; needs Go (eight minutes)'
-	@echo 'make wheel        the package, for every platform: dist/'
-	@echo 'make wheel-fast   the same with a compiled core, for this platform and Python; needs a C compiler, takes minutes'
-	@echo 'make wheel-fast-check   does a compiled core do what the source does?  Fast tests and a few seeds'
-	@echo 'make format       format the code, and fix what lint can fix'
-	@echo 'make proto        generate the protobuf code again'
+	@echo 'make test-tcp     run the integration tests over TCP (two minutes)'
+	@echo 'make check        run the six checks below'
+	@echo '  make lint         check formatting and lint rules'
+	@echo '  make types        run mypy --strict'
+	@echo '  make layers       check the import layering'
+	@echo '  make proto-check  check that the generated code matches protos/'
+	@echo '  make wheel-check  check that the wheel works outside the source tree'
+	@echo '  make simulate-some   run a few simulator seeds (30 seconds)'
+	@echo 'make simulate     run 300 simulator seeds, or as many as fit in 8 minutes'
+	@echo 'make night        run seeds until interrupted; resumes from simulation-results/'
+	@echo 'make mutants      check that the simulator detects injected bugs (two hours)'
+	@echo 'make planted      check that the tests detect bugs injected in the store, recovery, wakeups and rules (30 minutes)'
+	@echo 'make workloads    test locks, sets, queues and watches while killing and pausing processes (ARGS="--seconds 600 locks")'
+	@echo 'make interop      run all tests of mixed Python and Go clusters; needs Go (eight minutes)'
+	@echo 'make wheel        build the pure-Python wheel in dist/'
+	@echo 'make wheel-fast   build a wheel with a compiled core for this platform; needs a C compiler (several minutes)'
+	@echo 'make wheel-fast-check   check the compiled core against the source, with the fast tests and a few seeds'
+	@echo 'make format       format the code, and apply automatic lint fixes'
+	@echo 'make proto        regenerate the protobuf code'
 	@echo 'make docs         regenerate docs/reference/ and build the searchable site in site/'
-	@echo 'make bench        measure this library, 2 minutes     (ARGS goes to the benchmarks)'
-	@echo 'make bench-peers  measure it beside others, up to 40 minutes; wants Go for hashicorp/raft'
-	@echo 'make bench-all    measure everything, hours; goes on where it stopped'
-	@echo 'make bench-compare BASE=<commit>   is this checkout faster or slower than that one?'
-	@echo 'make env          only make $(VENV), which every other target does by itself'
-	@echo 'make clean        remove what builds and tests left behind; $(VENV) stays'
+	@echo 'make bench        benchmark this library (2 minutes; ARGS is passed to the benchmarks)'
+	@echo 'make bench-peers  compare with other libraries (up to 40 minutes); needs Go for hashicorp/raft'
+	@echo 'make bench-all    run all benchmarks (several hours); resumes if interrupted'
+	@echo 'make bench-compare BASE=<commit>   compare the performance of this checkout with a commit'
+	@echo 'make env          create $(VENV); other targets do this automatically'
+	@echo 'make clean        remove build and test artifacts, but keep $(VENV)'
 	@echo
-	@echo 'PYTHON=python3.13 chooses the interpreter when $(VENV) is made;'
-	@echo 'VENV=.venv-3.13 puts the environment elsewhere, next to one that is there.'
+	@echo 'PYTHON=python3.13 selects the interpreter used to create $(VENV).'
+	@echo 'VENV=.venv-3.13 uses a separate environment and leaves the existing one in place.'
 
-# Safe with -j and with several makes at once: the script takes a lock.
+# Safe with -j and with concurrent make invocations, because the script takes a lock.
 $(STAMP): setup.cfg pyproject.toml tools/make_env.sh tools/make_env.py
-	@echo 'setup: looking for a Python of 3.11 or newer'
+	@echo 'setup: looking for Python 3.11 or newer'
 	@sh tools/make_env.sh "$(VENV)" "$(PYTHON)"
 
-# What pyraft and its servers need to run, without the tools: seconds instead of a minute.
+# Runtime dependencies only. They install in seconds; the development tools take a minute.
 $(RUNS): setup.cfg pyproject.toml tools/make_env.sh tools/make_env.py
-	@echo 'setup: looking for a Python of 3.11 or newer'
+	@echo 'setup: looking for Python 3.11 or newer'
 	@sh tools/make_env.sh "$(VENV)" "$(PYTHON)" demo
 
 env: $(STAMP)
@@ -71,7 +71,7 @@ env: $(STAMP)
 demo: $(RUNS)
 	@PYTHONPATH="$(CURDIR)" $(VENV_PY) examples/failover_demo/main.py $(ARGS)
 
-# Three tests at once for two processors: many wait for other processes.
+# Three workers per two CPUs, because many tests spend their time waiting for other processes.
 WORKERS = $$(($$(getconf _NPROCESSORS_ONLN) * 3 / 2))
 
 test: $(STAMP)
@@ -83,7 +83,7 @@ FAST_TESTS = tests/unit tests/paper tests/hashicorp tests/project tests/sim/smok
 test-fast: $(STAMP)
 	$(VENV_PY) -m pytest -n $(WORKERS) --dist worksteal -q -m 'not slow' $(FAST_TESTS) $(ARGS)
 
-# What clusters of several servers do, with TCP between them instead of memory.
+# The integration tests, over TCP instead of the in-memory transport.
 test-tcp: $(STAMP)
 	CLUSTERS_OVER=tcp $(VENV_PY) -m pytest -n auto --dist worksteal -q tests/integration $(ARGS)
 
@@ -111,11 +111,11 @@ wheel: $(STAMP)
 wheel-fast: $(STAMP)
 	$(VENV_PY) tools/build_compiled.py
 
-# The wheel of wheel-fast, if ARGS names it.
+# To check an existing wheel from wheel-fast, pass its path in ARGS.
 wheel-fast-check: $(STAMP)
 	$(VENV_PY) tools/check_compiled.py $(ARGS)
 
-# Other seeds than those of simulate.
+# Uses different seeds from the simulate target.
 simulate-some: $(STAMP)
 	$(VENV_PY) -m pyraft.testing run --seeds 1000:1100 --seconds 10 --budget 30 --at-least 8 $(ARGS)
 
@@ -130,17 +130,17 @@ night: $(STAMP)
 mutants: $(STAMP)
 	$(VENV_PY) -m tests.mutation.simulated $(ARGS)
 
-# Bugs in what no simulator runs, found by the tests of single parts; half an hour.
+# Mutants in code that the simulator does not run, which component tests must detect. Takes 30 minutes.
 planted: $(STAMP)
 	$(VENV_PY) -m tests.mutation.planted $(ARGS)
 
-# What make test runs for a few seconds.
+# A longer run of the workloads that make test runs for a few seconds.
 workloads: $(STAMP)
 	$(VENV_PY) -m tests.e2e.workloads $(ARGS)
 
-# What make test runs of it, and more; fails where there is no Go instead of skipping.
+# Includes the long tests that make test skips. Fails instead of skipping if Go is not installed.
 interop: $(STAMP)
-	INTEROP_AT_LENGTH=1 $(VENV_PY) -m pytest tests/e2e/interop $(ARGS)
+	INTEROP_EXTENDED=1 $(VENV_PY) -m pytest tests/e2e/interop $(ARGS)
 
 format: $(STAMP)
 	$(VENV_PY) -m ruff format
@@ -158,7 +158,7 @@ docs: $(STAMP)
 bench: $(STAMP)
 	$(VENV_PY) -m benchmarks $(ARGS)
 
-# For the pictures; nothing else needs it.
+# Needed only for the benchmark plots.
 $(PLOTS): $(STAMP) setup.cfg
 	$(VENV_PY) -m pip install --quiet -e '.[bench]'
 	@touch $@

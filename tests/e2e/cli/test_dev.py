@@ -1,4 +1,4 @@
-"""``pyraft dev`` as people use it: every command of the tutorial and the HTTP reference, with its output."""
+"""Tests for ``pyraft dev``, including every command of the tutorial and the HTTP reference."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PROJECT = Path(__file__).parents[3]
 
 @contextmanager
 def dev(folder):
-    """``pyraft dev`` on ports of its own: where its clients go."""
+    """Run ``pyraft dev`` on free ports, and yield its first client port and its output file."""
     clients, _, _, members, *_ = free_ports(6)
     command = [
         sys.executable,
@@ -46,7 +46,9 @@ def dev(folder):
     with output.open("wb") as file:
         process = subprocess.Popen(command, stdout=file, stderr=file, cwd=folder, env=environment(clients))
     try:
-        eventually(lambda: b"Ctrl-C" in output.read_bytes() or process.poll() is not None, "it has started")
+        eventually(
+            lambda: b"Ctrl-C" in output.read_bytes() or process.poll() is not None, "the cluster has started"
+        )
         assert process.poll() is None, output.read_text()
         yield clients, output
     finally:
@@ -62,7 +64,7 @@ def environment(clients):
 
 
 def commands(page):
-    """Each command of the page's console blocks, and what it prints."""
+    """Yield each command in the page's console blocks with its expected output."""
     for block in blocks_of((PROJECT / "docs" / page).read_text(encoding="utf-8"), page):
         if block.language == "console":
             for part in re.split(r"^\$ ", block.code, flags=re.MULTILINE)[1:]:
@@ -74,11 +76,11 @@ REVISION = re.compile(r"""(--expect |"revision": |"index": |'colour': |"colour":
 
 
 def shifted(text, by):
-    """``text`` for a cluster whose first election took some entries more."""
+    """Add ``by`` to each revision in ``text``, since the first election may append extra entries."""
     return REVISION.sub(lambda found: f"{found[1]}{int(found[2]) + by}", text)
 
 
-def ids_of(output):
+def server_pids(output):
     return {int(pid) for pid in re.findall(r"pid (\d+)$", output.read_text(), re.MULTILINE)}
 
 
@@ -90,7 +92,7 @@ def is_running(pid):
     return True
 
 
-def test_a_start_that_fails_is_told_although_an_earlier_one_went_well(tmp_path):
+def test_failed_start_is_reported_despite_the_log_of_an_earlier_run(tmp_path):
     clients, members = free_ports(2)
     (tmp_path / "n1").write_text("no directory")
     (tmp_path / "n1.log").write_text(f"n1 serves clients at 127.0.0.1:{clients}, members at ...\n")
@@ -103,13 +105,13 @@ def test_a_start_that_fails_is_told_although_an_earlier_one_went_well(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", ["tutorial/2-key-value-store.md", "reference/http.md"])
-def test_the_tour_prints_what_the_page_says_and_everybody_ends(tmp_path, page):
+def test_documented_commands_print_the_documented_output_and_servers_exit(tmp_path, page):
     with dev(tmp_path) as (clients, output):
         shift = 0
         for number, (command, printed) in enumerate(commands(page)):
             if number == 1:
-                with urlopen(f"http://127.0.0.1:{clients}/v1/keys/colour") as answer:
-                    shift = int(answer.headers["etag"].strip('"')) - 3
+                with urlopen(f"http://127.0.0.1:{clients}/v1/keys/colour") as response:
+                    shift = int(response.headers["etag"].strip('"')) - 3
             command, printed = shifted(command, shift), shifted(printed, shift)
             typed = re.sub(
                 r"127\.0\.0\.1:710(\d)", lambda found: f"127.0.0.1:{clients + int(found[1])}", command
@@ -126,15 +128,16 @@ def test_the_tour_prints_what_the_page_says_and_everybody_ends(tmp_path, page):
             assert re.fullmatch(expected, done.stdout.strip(), re.DOTALL), (
                 f"{command}\n{done.stdout}{done.stderr}"
             )
-        pids = ids_of(output)
+        pids = server_pids(output)
         assert len(pids) == 3
         assert "was killed by signal 9" in output.read_text()
-        assert f"  pyraft serve {tmp_path}/kept/n" in output.read_text()  # for another terminal
-    eventually(lambda: not any(map(is_running, pids)), "all have ended")
+        # The command for restarting the server.
+        assert f"  pyraft serve {tmp_path}/kept/n" in output.read_text()
+    eventually(lambda: not any(map(is_running, pids)), "all servers have exited")
 
 
-def kept_cluster(home, ports, extra=()):
-    """What an earlier run has left: three servers, from port ``ports`` on."""
+def create_existing_cluster(home, ports, extra=()):
+    """Create the data of an earlier run: three servers on consecutive ports from ``ports``."""
     members = Configuration.of_voters(
         {f"n{number}": f"127.0.0.1:{ports + number - 1}" for number in (1, 2, 3)}
     )
@@ -146,15 +149,17 @@ def kept_cluster(home, ports, extra=()):
 
 
 @pytest.mark.parametrize("options", [["--members-port", "7010"], ["--servers", "5"], ["--servers", "1"]])
-def test_a_kept_cluster_is_started_as_it_was(tmp_path, capsys, monkeypatch, options):
-    monkeypatch.setattr("signal.signal", lambda *arguments: None)  # it is this process's
-    kept_cluster(tmp_path, 7000, extra=["n4", "n5"])  # those two have waited in vain before
+def test_options_that_conflict_with_the_existing_cluster_are_rejected(tmp_path, capsys, monkeypatch, options):
+    monkeypatch.setattr("signal.signal", lambda *arguments: None)  # Keep pytest's signal handlers.
+    create_existing_cluster(
+        tmp_path, 7000, extra=["n4", "n5"]
+    )  # n4 and n5 were started but never became members.
     assert main(["dev", str(tmp_path), *options]) == 2
     assert "Start it with --servers 3 --members-port 7000, or specify another" in capsys.readouterr().err
 
 
-def test_a_kept_cluster_may_have_lost_a_disk_or_a_member(tmp_path):
-    kept_cluster(tmp_path, 7000)
+def test_existing_cluster_may_have_lost_a_disk_or_a_member(tmp_path):
+    create_existing_cluster(tmp_path, 7000)
     check_kept(tmp_path, 3, 7000)
     shutil.rmtree(tmp_path / "n2")
     check_kept(tmp_path, 3, 7000)
@@ -162,7 +167,7 @@ def test_a_kept_cluster_may_have_lost_a_disk_or_a_member(tmp_path):
     check_kept(tmp_path / "never", 3, 7000)
 
 
-def test_a_second_one_in_the_same_directory_names_the_first(tmp_path, capsys, monkeypatch):
+def test_second_instance_in_the_same_directory_reports_the_pid_of_the_first(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("signal.signal", lambda *arguments: None)
     with closing(LMDBStore(tmp_path / "n1", server_id="n1")):
         assert main(["dev", str(tmp_path)]) == 1

@@ -1,4 +1,4 @@
-"""``pyraft lock NAME -- PROGRAM``."""
+"""Tests for ``pyraft lock NAME -- PROGRAM``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.terminals import in_terminal
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with running(tmp_path_factory.mktemp("server"), size=1) as (server,):
-        eventually(lambda: server.raft.leader_id, "it leads")
+        eventually(lambda: server.raft.leader_id, "a leader is elected")
         yield server
 
 
@@ -45,7 +45,7 @@ def has_ended(pid):
     return False
 
 
-def test_the_program_runs_without_a_shell_and_knows_its_token(server):
+def test_child_runs_without_a_shell_and_receives_the_fencing_token(server):
     program = "import os, sys; print(os.environ['PYRAFT_TOKEN_OF_LOCK'], sys.argv[1:]); sys.exit(7)"
     code, first, error = run(server, "a 'b'", "--", sys.executable, "-c", program, "$HOME", "--x", "--", "*")
     assert (code, error) == (7, "")
@@ -53,12 +53,12 @@ def test_the_program_runs_without_a_shell_and_knows_its_token(server):
     assert int(first.split()[0]) > 0
 
 
-def test_a_pipe_ends_with_its_reader_as_in_a_shell(server):
-    """Python ignores SIGPIPE, and what it becomes would do so, too: some programs write on for ever."""
+def test_child_gets_the_default_sigpipe_handler(server):
+    """Python ignores SIGPIPE. A child that inherited this could write to a closed pipe forever."""
     assert run(server, "pipe", "--", "sh", "-c", "yes | head -n 1") == (0, "y\n", "")
 
 
-def test_bad_input(server):
+def test_invalid_arguments_are_rejected(server):
     assert run(server, "x", "--", "no-such-program")[0] == 127
     for arguments in (["x", "--slots", "0"], [""], ["x", "--wait", "nan"], ["x", "--ttl", "0.01"]):
         assert main(["lock", "--servers", server.clients, *arguments, "--", "true"]) == 2
@@ -66,14 +66,14 @@ def test_bad_input(server):
         main(["lock", "x"])
 
 
-def test_a_state_machine_of_ones_own_has_no_locks(tmp_path, capsys):
+def test_store_commands_are_rejected_by_a_custom_state_machine(tmp_path, capsys):
     with running(tmp_path, size=1, fsm=KvFsm()) as (server,):
         for arguments in (["lock", "x", "--", "true"], ["get", "x"], ["list"], ["watch"]):
             assert main([arguments[0], "--servers", server.clients, *arguments[1:]]) == 2
             assert "runs a custom state machine" in capsys.readouterr().err
 
 
-def test_the_program_ends_with_the_lock_and_the_lock_with_the_program(server):
+def test_lock_loss_stops_the_child_and_child_exit_releases_the_lock(server):
     sleeper = "import os, time; print(os.getpid(), flush=True); time.sleep(100)"
     with start(server, "b", "--note", "one", "--", sys.executable, "-c", sleeper) as first:
         pid = first.stdout.readline()
@@ -93,11 +93,11 @@ def test_the_program_ends_with_the_lock_and_the_lock_with_the_program(server):
         pid = third.stdout.readline()
         third.kill()
         third.wait(PATIENCE)
-        eventually(lambda: has_ended(pid), "the program dies with who has the lock")
+        eventually(lambda: has_ended(pid), "the child exits when its parent is killed")
     assert main(["lock", "--servers", server.clients, "b", "--", "true"]) == 0
 
 
-def test_a_program_that_ends_before_we_hear_that_its_lock_was_lost_has_lost_it_all_the_same(server):
+def test_lock_loss_is_reported_even_if_the_child_exits_before_the_notification(server):
     sleeper = "import os, time; print(os.getpid(), flush=True); time.sleep(100)"
     with start(server, "d", "--ttl", "60", "--", sys.executable, "-c", sleeper) as process:
         pid = process.stdout.readline()
@@ -107,7 +107,7 @@ def test_a_program_that_ends_before_we_hear_that_its_lock_was_lost_has_lost_it_a
         assert process.wait(PATIENCE) == 4
 
 
-def test_ctrl_c_while_the_program_is_being_started_ends_it_before_the_lock_goes(server, monkeypatch):
+def test_ctrl_c_during_child_startup_stops_the_child(server, monkeypatch):
     started, popen = [], subprocess.Popen
 
     def interrupted(*arguments, **options):
@@ -121,21 +121,21 @@ def test_ctrl_c_while_the_program_is_being_started_ends_it_before_the_lock_goes(
     assert started[0].poll() is not None
 
 
-@pytest.mark.skipif(not hasattr(os, "waitid"), reason="nobody can tell it from a program that runs")
-def test_ctrl_z_leaves_neither_terminal_nor_lock_to_a_program_that_stands_still(server):
+@pytest.mark.skipif(not hasattr(os, "waitid"), reason="needs os.waitid to detect a stopped child")
+def test_ctrl_z_resumes_the_child_so_it_does_not_block_the_terminal_and_lock(server):
     program = "print('begun', flush=True); print(input()[::-1], flush=True)"
     command = [sys.executable, "-m", "pyraft", "lock", "z", "--", sys.executable, "-c", program]
     printed = b""
     with in_terminal(command, environment(PYRAFT_SERVERS=server.clients)) as (_, terminal):
-        for typed, answer in (
+        for typed, expected in (
             (b"", b"begun"),
             (b"\x1a", b"resuming the suspended program"),
             (b"again\n", b"niaga"),
         ):
             os.write(terminal, typed)
-            while answer not in printed:
+            while expected not in printed:
                 assert select.select([terminal], [], [], PATIENCE)[0], printed
                 try:
                     printed += os.read(terminal, 1 << 16)
                 except OSError:
-                    pytest.fail(f"it has ended: {printed}")
+                    pytest.fail(f"the process exited: {printed}")

@@ -23,9 +23,9 @@ def test_a_read_fails_over_after_a_gateway_error(status, capsys):
     assert capsys.readouterr().out == "red"
 
 
-def test_a_watch_outlives_a_gateway_error(capsys):
-    with proxy(502, 429, 504, 400, body=REFUSAL) as place:
-        assert main(["watch", "--servers", place]) == 2
+def test_a_watch_survives_a_gateway_error(capsys):
+    with proxy(502, 429, 504, 400, body=REFUSAL) as address:
+        assert main(["watch", "--servers", address]) == 2
     assert capsys.readouterr().err.count("Retrying until interrupted") == 1
 
 
@@ -36,20 +36,20 @@ def test_a_write_does_not_fail_over_when_the_server_reports_an_unknown_outcome(s
 
 
 def test_a_denial_is_final_when_the_other_servers_are_unreachable():
-    nobody = f"127.0.0.1:{free_ports(1)[0]}"
+    unreachable = f"127.0.0.1:{free_ports(1)[0]}"
     with proxy(401, body=REFUSAL) as denying:
-        for servers in (f"{denying},{nobody}", f"{nobody},{denying}"):
+        for servers in (f"{denying},{unreachable}", f"{unreachable},{denying}"):
             assert main(["get", "colour", "--servers", servers, "--timeout", "1"]) == 2
 
 
 def test_a_truncated_value_is_not_printed(capsys):
-    with proxy(200, body=b"half", missing=5) as place:
-        assert main(["get", "colour", "--servers", place, "--timeout", "0.1"]) == 3
+    with proxy(200, body=b"half", missing=5) as address:
+        assert main(["get", "colour", "--servers", address, "--timeout", "0.1"]) == 3
     assert not capsys.readouterr().out
 
 
 class LosingProxy(Proxy):
-    """Replaces the responses to a session's requests, but lets the session open."""
+    """A proxy that replaces the responses to a session's requests, but lets the session open."""
 
     def respond(self, method, path, body, headers):
         self.error = self.lost if path.startswith("/v1/sessions/") and method == "POST" else None
@@ -57,7 +57,7 @@ class LosingProxy(Proxy):
 
 
 @pytest.mark.parametrize("status", [400, 403, 413, 429, 503, 507])
-def test_a_client_does_not_take_an_imitated_rejection_for_a_no(tmp_path, status):
+def test_client_treats_an_imitated_rejection_as_an_unknown_outcome(tmp_path, status):
     with running(tmp_path, 1) as (server,), LosingProxy(server).running() as lossy:
         lossy.lost = None
         with Client(lossy.address, follow=False, timeout=1.0) as client:

@@ -1,4 +1,4 @@
-"""A proxy forwards a write, loses the response, and returns an error of its own."""
+"""Tests for the CLI behind a proxy that forwards a write, loses the response and returns its own error."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ WRITES = [
 
 
 class Proxy:
-    """Forwards to ``server``, and replaces the response to each write with ``error``, a status and a body.
+    """A proxy to ``server`` that replaces the response to each write with ``error``, a status and a body.
 
     Attributes:
-        forwards_writes: False drops writes instead, which the client cannot tell from a lost response.
-        is_old: Hide the request for a receipt, so that the server responds as the first release does.
+        forwards_writes: If false, drop writes, which the client cannot distinguish from a lost response.
+        is_old: Whether to strip the receipt parameter, so that the server responds like the first release.
     """
 
     def __init__(self, server):
@@ -156,8 +156,8 @@ def test_a_server_with_too_many_connections_proves_that_it_rejected_the_write(se
     assert "too many connections" in capsys.readouterr().err
 
 
-def test_only_a_client_that_asks_gets_a_receipt(server):
-    """Released clients take a rejection with any other key than ``error`` for a proxy's."""
+def test_receipt_is_returned_only_on_request(server):
+    """Released clients attribute a rejection to a proxy if it has any key other than ``error``."""
     assert [*ask(server, "DELETE", "/v1/keys/missing").json] == ["error"]
     answer = ask(server, "DELETE", "/v1/keys/missing?receipt=0123456789abcdef")
     assert json.loads(answer.body)["receipt"] == "0123456789abcdef 404"

@@ -1,4 +1,4 @@
-"""What the commands make of their arguments, and of answers that are none of pyraft's."""
+"""Tests for how the CLI validates arguments and handles responses from proxies and failing servers."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from tests.support.ports import free_ports
 
 @contextmanager
 def proxy(*statuses, body=b"", kind="application/json", length=None, missing=0):
-    """Something in front of the servers that answers itself: one status after the other, and the last for ever.
+    """Run a fake proxy that responds with each status in turn and then repeats the last. Yield its address.
 
-    With the body ``REFUSAL`` it stands for a member, and adds a receipt if the request asks for one.
+    With the body ``REFUSAL`` it acts as a cluster member, and adds a receipt if the request asks for one.
     """
-    coming = [*statuses]
+    remaining = [*statuses]
 
     class Handler(BaseHTTPRequestHandler):
         def do_PUT(self):
@@ -39,7 +39,7 @@ def proxy(*statuses, body=b"", kind="application/json", length=None, missing=0):
             self.do_GET()
 
         def do_GET(self):
-            status, content = coming.pop(0) if len(coming) > 1 else coming[0], body
+            status, content = remaining.pop(0) if len(remaining) > 1 else remaining[0], body
             if body is REFUSAL and (nonce := re.search(r"receipt=(\w+)", self.path)):
                 content = json.dumps(json.loads(body) | {"receipt": f"{nonce[1]} {status}"}).encode()
             self.send_response(status)
@@ -68,88 +68,88 @@ def proxy(*statuses, body=b"", kind="application/json", length=None, missing=0):
 @pytest.mark.parametrize(
     ("status", "code"), [(301, 2), (307, 2), (429, 3), (502, 4), (503, 3), (504, 4), (524, 4)]
 )
-def test_what_a_proxy_says_is_no_success(status, code):
-    with proxy(status) as place:
-        assert main(["put", "colour", "red", "--servers", place]) == 4
-        assert main(["get", "colour", "--servers", place, "--timeout", "0.05"]) == code
+def test_proxy_response_is_not_treated_as_success(status, code):
+    with proxy(status) as address:
+        assert main(["put", "colour", "red", "--servers", address]) == 4
+        assert main(["get", "colour", "--servers", address, "--timeout", "0.05"]) == code
 
 
 @pytest.mark.parametrize("status", [200, 307, 404, 408, 413, 429, 502, 503, 504, 524])
-def test_what_a_proxy_says_of_a_restore_does_not_have_it_repeated_blindly(status, tmp_path, capsys):
+def test_restore_is_not_retried_after_a_proxy_response(status, tmp_path, capsys):
     file = tmp_path / "a.backup"
     save_backup(SnapshotMeta("1-1", 1, 1, Configuration.of_voters({"n1": "n1:1"}), 1, 0), io.BytesIO(), file)
     cluster = {"leader": "n1", "asked": "n1", "id": "n1", "members": [{"id": "n1", "address": "n1:1"}]}
     with proxy(
         200, 200, status, body=json.dumps(cluster).encode()
-    ) as place:  # who leads, who is there, and then
-        assert main(["restore", str(file), "--yes", "--servers", place]) == 4
+    ) as address:  # The two 200s are for the leader and member lookups that precede the restore.
+        assert main(["restore", str(file), "--yes", "--servers", address]) == 4
     assert not capsys.readouterr().out
 
 
 @pytest.mark.parametrize("whole", [0, 30, 300])
-def test_a_backup_that_a_proxy_breaks_off_is_none(whole, tmp_path, capsys):
-    """It sends pieces as it gets them, and says at no point how many there are."""
+def test_backup_truncated_by_a_proxy_is_discarded(whole, tmp_path, capsys):
+    """The proxy uses chunked encoding, so the response has no Content-Length to check against."""
     file = tmp_path / "a.backup"
     meta = SnapshotMeta("1-1", 1, 1, Configuration.of_voters({"n1": "n1:1"}), 1, 1000)
     save_backup(meta, io.BytesIO(bytes(1000)), file)
     known = file.read_bytes()
     begin = b"%x\r\n%b\r\n" % (whole, known[:whole]) if whole else b""
-    with proxy(200, body=begin + b"200\r\n" + known[whole : whole + 100], length="chunked") as place:
-        assert main(["backup", str(tmp_path / "b.backup"), "--servers", place]) == 3
+    with proxy(200, body=begin + b"200\r\n" + known[whole : whole + 100], length="chunked") as address:
+        assert main(["backup", str(tmp_path / "b.backup"), "--servers", address]) == 3
     assert "pyraft: " in capsys.readouterr().err
     assert os.listdir(tmp_path) == ["a.backup"]
 
 
-def test_a_page_for_every_address_is_no_answer(capsys):
-    """As of a web server that somebody has named by mistake."""
+def test_html_response_is_not_treated_as_a_result(capsys):
+    """This happens when ``--servers`` points to an unrelated web server."""
     page, entry = b"<!doctype html>", b"red"
-    with proxy(200, body=page, kind="text/html") as stranger, proxy(200, body=entry) as server:
+    with proxy(200, body=page, kind="text/html") as other, proxy(200, body=entry) as server:
         for arguments in (["get", "colour"], ["status"], ["list"], ["members"]):
-            assert main([*arguments, "--servers", stranger]) == 2
+            assert main([*arguments, "--servers", other]) == 2
         assert "check that --servers lists pyraft servers" in capsys.readouterr().err
-        assert main(["put", "colour", "red", "--servers", stranger]) == 4
-        assert main(["delete", "colour", "--servers", stranger]) == 4
-        assert main(["get", "colour", "--servers", f"{stranger},{server}"]) == 0
+        assert main(["put", "colour", "red", "--servers", other]) == 4
+        assert main(["delete", "colour", "--servers", other]) == 4
+        assert main(["get", "colour", "--servers", f"{other},{server}"]) == 0
         assert capsys.readouterr().out == "red"
 
 
 @pytest.mark.parametrize("token", ["", " \n"])
-def test_an_empty_token_is_none(token):
+def test_empty_token_is_treated_as_no_token(token):
     assert token_of(make_parser().parse_args(["lock", "x", "true", "--token", token])) is None
 
 
-def test_where_tokens_are_being_replaced_a_member_that_knows_ours_is_found(capsys):
+def test_cli_finds_a_member_that_accepts_its_token_during_rotation(capsys):
     with proxy(401, body=REFUSAL) as old, proxy(204) as new:
         assert main(["put", "colour", "red", "--servers", f"{old},{new}"]) == 0
         assert main(["put", "colour", "red", "--servers", old]) == 2
     assert f"pyraft: {old}: " in capsys.readouterr().err
 
 
-def test_what_servers_say_cannot_move_the_cursor(capsys):
+def test_terminal_escapes_in_responses_are_escaped(capsys):
     wrong = "n1 has stopped by itself: \x1b[2J"
-    with proxy(200, body=json.dumps({"healthy": True, "members": [], "wrong": [wrong]}).encode()) as place:
-        assert main(["status", "--servers", place]) == 0
-    with proxy(400, body=json.dumps({"error": "two\nlines \x1b[2J"}).encode()) as place:
-        assert main(["get", "colour", "--servers", place]) == 2
-    said = capsys.readouterr()
-    assert said.out.endswith("- n1 has stopped by itself: \\x1b[2J\n")
-    assert said.err == "pyraft: two\nlines \\x1b[2J\n"
+    with proxy(200, body=json.dumps({"healthy": True, "members": [], "wrong": [wrong]}).encode()) as address:
+        assert main(["status", "--servers", address]) == 0
+    with proxy(400, body=json.dumps({"error": "two\nlines \x1b[2J"}).encode()) as address:
+        assert main(["get", "colour", "--servers", address]) == 2
+    printed = capsys.readouterr()
+    assert printed.out.endswith("- n1 has stopped by itself: \\x1b[2J\n")
+    assert printed.err == "pyraft: two\nlines \\x1b[2J\n"
 
 
 REFUSAL = b'{"error": "it says no"}'
 
 
 @pytest.mark.parametrize("status", [401, 403, 405, 421])
-def test_a_member_that_does_not_let_us_in_ends_nothing_while_another_one_has_no_leader(status, capsys):
-    with proxy(status, body=REFUSAL) as stranger, proxy(503, 503, 204, body=REFUSAL) as electing:
-        assert main(["put", "colour", "red", "--servers", f"{stranger},{electing}"]) == 0
-    with proxy(status, body=REFUSAL) as stranger, proxy(503, body=REFUSAL) as electing:
-        arguments = ["--servers", f"{stranger},{electing}", "--timeout", "0.5"]
+def test_denial_by_one_member_is_not_final_while_another_has_no_leader(status, capsys):
+    with proxy(status, body=REFUSAL) as other, proxy(503, 503, 204, body=REFUSAL) as electing:
+        assert main(["put", "colour", "red", "--servers", f"{other},{electing}"]) == 0
+    with proxy(status, body=REFUSAL) as other, proxy(503, body=REFUSAL) as electing:
+        arguments = ["--servers", f"{other},{electing}", "--timeout", "0.5"]
         assert main(["put", "colour", "red", *arguments]) == 3
-    assert f"{stranger}: it says no" in capsys.readouterr().err
+    assert f"{other}: it says no" in capsys.readouterr().err
 
 
-def test_a_backup_comes_from_a_member_that_knows_how_to_make_one(tmp_path, capsys):
+def test_backup_skips_members_that_do_not_support_backups(tmp_path, capsys):
     with proxy(404, body=REFUSAL) as old, proxy(503, 409, body=b'{"error": "nothing to back up"}') as new:
         assert main(["backup", str(tmp_path / "file"), "--servers", f"{old},{new}"]) == 1
         assert "nothing to back up" in capsys.readouterr().err
@@ -157,51 +157,51 @@ def test_a_backup_comes_from_a_member_that_knows_how_to_make_one(tmp_path, capsy
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])
-def test_a_watch_goes_on_at_a_member_that_lets_us_in(status, capsys):
-    with proxy(status, body=REFUSAL) as stranger, proxy(503, 400, body=b'{"error": "it answers"}') as knows:
-        assert main(["watch", "--servers", f"{stranger},{knows}"]) == 2
+def test_watch_fails_over_to_a_member_that_grants_access(status, capsys):
+    with proxy(status, body=REFUSAL) as other, proxy(503, 400, body=b'{"error": "it answers"}') as knows:
+        assert main(["watch", "--servers", f"{other},{knows}"]) == 2
         assert "it answers" in capsys.readouterr().err
-        assert main(["watch", "--servers", stranger]) in (1, 2)
+        assert main(["watch", "--servers", other]) in (1, 2)
         assert "it says no" in capsys.readouterr().err
 
 
-def test_a_watch_says_that_its_member_is_cut_off(capsys):
-    with proxy(200, 400, body=REFUSAL) as place:
-        assert main(["watch", "--servers", place]) == 2
-    said = capsys.readouterr().err
+def test_watch_reports_that_the_member_closed_the_stream(capsys):
+    with proxy(200, 400, body=REFUSAL) as address:
+        assert main(["watch", "--servers", address]) == 2
+    printed = capsys.readouterr().err
     assert (
-        f"{place} closed the stream: it is shutting down or has lost contact with its cluster. Retrying"
-        in said
+        f"{address} closed the stream: it is shutting down or has lost contact with its cluster. Retrying"
+        in printed
     )
 
 
-def test_a_watch_that_nobody_answers_says_so_once(capsys):
-    nobody = f"127.0.0.1:{free_ports(1)[0]}"
+def test_watch_reports_unavailable_servers_only_once(capsys):
+    unreachable = f"127.0.0.1:{free_ports(1)[0]}"
     with proxy(503, 503, 503, 400, body=REFUSAL) as electing:
-        assert main(["watch", "--servers", f"{electing},{nobody}"]) == 2
-    said = capsys.readouterr().err
-    assert said.count("Retrying until interrupted with Ctrl-C") == 1
+        assert main(["watch", "--servers", f"{electing},{unreachable}"]) == 2
+    printed = capsys.readouterr().err
+    assert printed.count("Retrying until interrupted with Ctrl-C") == 1
 
 
-def test_a_key_of_a_new_cluster_is_told_although_its_revision_is_an_old_one(capsys):
+def test_watch_prints_a_key_from_a_new_cluster_that_reuses_a_revision(capsys):
     def event(value):
         key = {"key": "colour", "revision": 3, "value": value}
         data = {"index": 3, "whole": True, "puts": [key], "deletes": [], "more": False}
         return f"data: {json.dumps(data)}\n\n".encode()
 
-    with proxy(200, 400, body=event("red") + event("blue")) as place:
-        assert main(["watch", "--servers", place]) == 2
+    with proxy(200, 400, body=event("red") + event("blue")) as address:
+        assert main(["watch", "--servers", address]) == 2
     assert capsys.readouterr().out == "put colour red\nput colour blue\n"
 
 
-def test_a_watch_waits_for_the_member_that_knew_its_token(capsys):
+def test_watch_keeps_retrying_once_a_member_has_accepted_its_token(capsys):
     event = b'id: 7\ndata: {"index": 7}\n\n'
     with proxy(401, 401, 401, 400, body=REFUSAL) as old:
         with proxy(200, body=event) as new:
             options = make_parser().parse_args(["watch", "--servers", f"{new},{old}"])
             events = Cluster(options).follow("/v1/watch")
             assert next(events)["index"] == 7
-        with pytest.raises(End, match="it says no"):  # the 400: each 401 was asked again
+        with pytest.raises(End, match="it says no"):  # Raised by the 400; each 401 was retried.
             next(events)
 
 
@@ -228,8 +228,8 @@ def test_a_watch_waits_for_the_member_that_knew_its_token(capsys):
     ],
     ids=str,
 )
-def test_arguments_that_make_no_sense_are_wrong_usage(arguments, capsys):
+def test_invalid_arguments_exit_with_a_usage_error(arguments, capsys):
     command, *rest = arguments
-    nobody = f"127.0.0.1:{free_ports(1)[0]}"
-    assert main([command, "--servers", nobody, *rest]) == 2
+    unreachable = f"127.0.0.1:{free_ports(1)[0]}"
+    assert main([command, "--servers", unreachable, *rest]) == 2
     assert capsys.readouterr().err.startswith("pyraft: ")

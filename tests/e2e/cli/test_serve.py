@@ -1,4 +1,4 @@
-"""What ``pyraft serve`` makes of its arguments."""
+"""Tests for the arguments, warnings and signal handling of ``pyraft serve``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.terminals import in_terminal
 
 
 @pytest.mark.parametrize(("arguments", "is_on"), [([], False), (["--lease-reads"], True)], ids=["off", "on"])
-def test_the_leader_reads_by_its_lease_if_that_is_asked_for(arguments, is_on, tmp_path):
+def test_lease_reads_flag_enables_lease_reads(arguments, is_on, tmp_path):
     ports = [
         "--address",
         "127.0.0.1:0",
@@ -29,7 +29,7 @@ def test_the_leader_reads_by_its_lease_if_that_is_asked_for(arguments, is_on, tm
         "127.0.0.1:0",
         "--join",
         "127.0.0.1:7000",
-    ]  # it is never started
+    ]  # The server is never started.
     options = make_parser().parse_args(["serve", str(tmp_path), "--id", "n1", *ports, *arguments])
 
     server = _open(options)
@@ -45,14 +45,14 @@ def test_abbreviations_of_clients_are_not_ambiguous_with_client_ca(option):
         assert (options.clients, options.client_ca) == ("127.0.0.1:1", "ca.pem")
 
 
-def test_settings_of_the_library_may_be_typed(tmp_path):
+def test_set_option_overrides_config_fields(tmp_path):
     typed = ["heartbeat_timeout=3", "election_timeout = 4.5", "snapshot_threshold=100", "lease_reads=True"]
     arguments = ["serve", str(tmp_path), "--id", "n1", "--address", "127.0.0.1:0", "--clients", "127.0.0.1:0"]
     arguments += [
         *chain(*(["--set", text] for text in typed)),
         "--join",
         "127.0.0.1:7000",
-    ]  # it is never started
+    ]  # The server is never started.
 
     server = _open(make_parser().parse_args(arguments))
     server.stop()
@@ -74,14 +74,14 @@ def test_settings_of_the_library_may_be_typed(tmp_path):
     ],
     ids=lambda value: value[0] if isinstance(value, list) else "",
 )
-def test_a_setting_with_a_slip_in_it_says_what_is_wrong(texts, why):
+def test_invalid_setting_is_a_usage_error_with_a_reason(texts, why):
     with pytest.raises(End, match=why) as end:
         config_of(texts)
     assert end.value.code == USAGE
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run somebody else's server")
-def test_root_is_told_whose_server_it_runs(tmp_path, caplog):
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_is_warned_about_a_directory_owned_by_another_user(tmp_path, caplog):
     for directory in (tmp_path, tmp_path / "to come"):
         _warn_root(str(directory))
     assert not caplog.records
@@ -98,10 +98,12 @@ def test_root_is_told_whose_server_it_runs(tmp_path, caplog):
         (["--members", "n1=h:1,n2=h:2"], False),
         (["--join", "h:2"], False),
     ],
-    ids=["alone", "in a list of one", "in a list", "joined"],
+    ids=["alone", "one member", "two members", "joined"],
 )
-def test_who_began_alone_is_told_to_join_from_now_on(tmp_path, caplog, more, is_warned):
-    """Its line would begin an empty cluster after the disk was lost."""
+def test_server_bootstrapped_alone_is_advised_to_add_join_once_it_has_peers(
+    tmp_path, caplog, more, is_warned
+):
+    """After a disk loss, the same command line would bootstrap a new, empty cluster."""
     options = make_parser().parse_args(["serve", str(tmp_path), "--id", "n1", *more])
     for members in ({}, {"n1": "h:1"}):
         _warn_alone(options, Configuration.of_voters(members))
@@ -110,12 +112,12 @@ def test_who_began_alone_is_told_to_join_from_now_on(tmp_path, caplog, more, is_
     assert ("Add --join h:2" in caplog.text) is is_warned
 
 
-def test_what_others_say_stays_on_its_line_of_the_log():
-    said = logging.LogRecord("pyraft", logging.WARNING, "", 0, "n2 says: %s", ("\x1b[2J\nn3 leads",), None)
-    assert _Lines("%(message)s").format(said) == "n2 says: \\x1b[2J\\nn3 leads"
+def test_log_formatter_escapes_control_characters_from_peers():
+    record = logging.LogRecord("pyraft", logging.WARNING, "", 0, "n2 says: %s", ("\x1b[2J\nn3 leads",), None)
+    assert _Lines("%(message)s").format(record) == "n2 says: \\x1b[2J\\nn3 leads"
 
 
-def test_a_port_that_is_taken_is_named_though_somebody_holds_the_input_open(tmp_path):
+def test_port_in_use_is_reported_while_stdin_is_held_open(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         command = ["serve", tmp_path, "--id", "n1", "--clients", address, "--address", "127.0.0.1:0"]
@@ -126,10 +128,10 @@ def test_a_port_that_is_taken_is_named_though_somebody_holds_the_input_open(tmp_
             text=True,
         )
         with process:
-            said = process.stderr.read()
+            output = process.stderr.read()
 
-    assert process.returncode == 1, said
-    assert said.startswith(f"pyraft: cannot listen on {address}") and said.count("\n") == 1
+    assert process.returncode == 1, output
+    assert output.startswith(f"pyraft: cannot listen on {address}") and output.count("\n") == 1
 
 
 @pytest.mark.parametrize(
@@ -140,21 +142,21 @@ def test_a_port_that_is_taken_is_named_though_somebody_holds_the_input_open(tmp_
         "\ufeffn1=10.0.0.1:7000\r\nn2=10.0.0.2:7000\r\n",
         '"n1=10.0.0.1:7000,n2=10.0.0.2:7000"',
     ],
-    ids=["blanks", "out of a file", "out of a file of Windows", "out of a file for Docker"],
+    ids=["spaces", "newlines", "byte order mark", "quoted"],
 )
-def test_members_may_be_written_with_blanks_and_in_lines(text):
+def test_members_list_accepts_whitespace_newlines_and_quotes(text):
     assert members_of(text) == {"n1": "10.0.0.1:7000", "n2": "10.0.0.2:7000"}
 
 
-def test_a_list_without_this_server_shows_whom_it_names(tmp_path):
+def test_members_list_without_the_local_id_is_rejected(tmp_path):
     arguments = ["serve", str(tmp_path), "--id", "n1", "--members", "N1=10.0.0.1:7000"]
     with pytest.raises(End, match="lists 'N1' but not this server; add 'n1'"):
         _open(make_parser().parse_args(arguments))
 
 
 @pytest.mark.parametrize("empty", ["", " ", ",\n"], ids=repr)
-def test_a_list_out_of_a_variable_that_is_not_set_begins_no_cluster(tmp_path, empty):
-    """Three servers would begin three clusters, and each would acknowledge what it is sent."""
+def test_empty_members_list_does_not_bootstrap_a_cluster(tmp_path, empty):
+    """With an unset variable, three servers would bootstrap three clusters that all acknowledge writes."""
     arguments = ["serve", str(tmp_path / "n1"), "--id", "n1", "--clients", "127.0.0.1:0", "--members", empty]
     with pytest.raises(End, match="each server would bootstrap its own cluster"):
         _open(make_parser().parse_args(arguments))
@@ -162,8 +164,8 @@ def test_a_list_out_of_a_variable_that_is_not_set_begins_no_cluster(tmp_path, em
 
 
 @pytest.mark.parametrize(("first", "then"), [("n1", "."), (".", "n1")], ids=["above", "below"])
-def test_a_volume_that_is_mounted_on_another_level_is_no_new_server(tmp_path, first, then):
-    """Alone it would lead at once, with an empty state."""
+def test_volume_mounted_at_the_wrong_level_does_not_create_a_new_server(tmp_path, first, then):
+    """The new server would immediately lead a single-node cluster with an empty state."""
 
     def start(directory, id="n1", *more):
         ports = ["--address", "127.0.0.1:0", "--advertise", "127.0.0.1:7000", "--clients", "127.0.0.1:0"]
@@ -181,27 +183,27 @@ import os, signal, sys
 from pyraft.cli.process import on_hangup
 # These tests may have been started with nohup themselves.
 signal.signal(signal.SIGHUP, signal.SIG_IGN if sys.argv[1] == "nohup" else signal.SIG_DFL)
-on_hangup(lambda number, frame: print("ends", flush=True))
+on_hangup(lambda number, frame: print("stops", flush=True))
 signal.raise_signal(signal.SIGHUP)
-print("goes on", flush=True)
+print("continues", flush=True)
 """
 
 
 @pytest.mark.parametrize(
-    ("has_terminal", "how", "said"),
-    [(True, "", ["ends", "goes on"]), (True, "nohup", ["goes on"]), (False, "", ["goes on"])],
+    ("has_terminal", "how", "output"),
+    [(True, "", ["stops", "continues"]), (True, "nohup", ["continues"]), (False, "", ["continues"])],
     ids=["in a terminal", "with nohup", "as a daemon"],
 )
-def test_a_hangup_ends_only_what_belongs_to_a_terminal(has_terminal, how, said):
+def test_sighup_stops_only_a_process_attached_to_a_terminal(has_terminal, how, output):
     command = [sys.executable, "-c", _HANG_UP, how]
     if not has_terminal:
         done = subprocess.run(command, capture_output=True, text=True, start_new_session=True, timeout=100)
-        assert done.stdout.split("\n")[:-1] == said, done.stderr
+        assert done.stdout.split("\n")[:-1] == output, done.stderr
         return
     printed = b""
     with in_terminal(command) as (process, terminal):
-        with suppress(OSError):  # so Linux says that nobody has the other end any more
+        with suppress(OSError):  # Linux raises EIO once the other end is closed.
             while piece := os.read(terminal, 1 << 16):
                 printed += piece
         assert process.wait(100) == 0, printed
-    assert printed.decode().split("\r\n")[:-1] == said
+    assert printed.decode().split("\r\n")[:-1] == output

@@ -1,4 +1,4 @@
-"""``pyraft serve`` as processes that are killed, one or all, while clients use any of them."""
+"""Tests that run ``pyraft serve`` in real processes and kill them while clients are writing."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ PROJECT = Path(__file__).parents[3]
 
 
 class Process:
-    """One server; the same line starts it each time.
+    """A server process that is restarted with the same command line.
 
     Attributes:
-        code: the folder of the pyraft that it runs.
+        code: The directory that contains the pyraft package to run.
     """
 
     def __init__(self, root, id, clients, members, code=PROJECT):
@@ -34,7 +34,7 @@ class Process:
         self.log = root / f"{id}.log"
         named = ",".join(f"{id}=127.0.0.1:{port}" for id, port in members.items())
         self.command = ["serve", str(root / id), "--id", id, "--clients", self.clients, "--members", named]
-        self.command.append("--until-eof")  # it never outlives the tests
+        self.command.append("--until-eof")  # Do not outlive the tests.
         self.process = None
 
     def start(self):
@@ -47,7 +47,7 @@ class Process:
                 stderr=log,
                 env=environment(
                     PYTHONPATH=str(self.code), PYTHONSAFEPATH="1"
-                ),  # else it runs what is in our folder
+                ),  # Without PYTHONSAFEPATH, Python would import pyraft from the working directory.
             )
 
     def kill(self):
@@ -56,7 +56,7 @@ class Process:
         self.process.stdin.close()
 
     def freeze(self):
-        """It keeps its memory and connections, and does nothing."""
+        """Suspend the process. It keeps its memory and its connections."""
         self.process.send_signal(signal.SIGSTOP)
 
     def thaw(self):
@@ -68,7 +68,7 @@ def environment(**more):
 
 
 def pyraft(*arguments, servers=(), code=0, text=None):
-    """Run the command; what it printed."""
+    """Run the CLI, check its exit code, and return its standard output."""
     done = subprocess.run(
         [sys.executable, "-m", "pyraft", *arguments],
         input=text,
@@ -94,25 +94,25 @@ def servers(tmp_path):
 
 
 class Writer(threading.Thread):
-    """Writes numbers at any member, each once, and remembers which were acknowledged."""
+    """A thread that writes each number once, rotating through the members, and records the acknowledged ones."""
 
     def __init__(self, servers, name):
         super().__init__(daemon=True)
         self.servers = servers
         self.prefix = name
         self.acknowledged = []
-        self.go_on = True
+        self.keep_running = True
 
     def run(self):
         number = 0
-        while self.go_on:
+        while self.keep_running:
             number += 1
             server = self.servers[number % len(self.servers)]
             try:
-                answer = ask(server, "PUT", f"/v1/keys/{self.prefix}/{number}?timeout=3", b"%d" % number)
+                response = ask(server, "PUT", f"/v1/keys/{self.prefix}/{number}?timeout=3", b"%d" % number)
             except (OSError, HTTPException):
                 continue
-            if answer.status == 204:
+            if response.status == 204:
                 self.acknowledged.append(number)
 
 
@@ -124,7 +124,7 @@ def is_ready(server):
 
 
 @pytest.mark.slow
-def test_nothing_acknowledged_is_lost_when_the_leader_and_then_all_are_killed(servers):
+def test_no_acknowledged_write_is_lost_when_the_leader_and_then_all_are_killed(servers):
     writers = [Writer(servers, name) for name in "ab"]
     for writer in writers:
         writer.start()
@@ -133,7 +133,7 @@ def test_nothing_acknowledged_is_lost_when_the_leader_and_then_all_are_killed(se
         wanted = [len(writer.acknowledged) + count for writer in writers]
         eventually(
             lambda: all(len(w.acknowledged) >= want for w, want in zip(writers, wanted, strict=True)),
-            "writes go on",
+            "writes continue",
         )
 
     wait_for_writes()
@@ -153,13 +153,13 @@ def test_nothing_acknowledged_is_lost_when_the_leader_and_then_all_are_killed(se
     wait_for_writes()
     servers[0].kill()
     shutil.rmtree(servers[0].command[1])
-    servers[0].start()  # the same line, with an empty disk
+    servers[0].start()  # Same command line, empty disk.
     wait_for_writes()
     for writer in writers:
-        writer.go_on = False
+        writer.keep_running = False
         writer.join(PATIENCE)
     for server in servers:
-        eventually(lambda server=server: is_ready(server), "it has everything")
+        eventually(lambda server=server: is_ready(server), "the server is ready")
         for writer in writers:
             page = ask(server, "GET", f"/v1/keys?prefix={writer.prefix}/&limit=10000").json
             assert "after" not in page
@@ -168,8 +168,8 @@ def test_nothing_acknowledged_is_lost_when_the_leader_and_then_all_are_killed(se
 
 
 @pytest.mark.slow
-def test_the_command_says_what_became_of_it(servers):
-    eventually(lambda: json.loads(pyraft_status(servers))["healthy"], "it is healthy")
+def test_cli_output_and_exit_codes_against_a_real_cluster(servers):
+    eventually(lambda: json.loads(pyraft_status(servers))["healthy"], "the cluster is healthy")
     assert pyraft("put", "a b/é", "-", servers=servers, text="red\n") == ""
     assert pyraft("get", "a b/é", servers=servers) == "red\n"
     assert json.loads(pyraft("get", "a b/é", "--json", "--max-age", "9", servers=servers))["value"] == "red\n"
@@ -181,11 +181,11 @@ def test_the_command_says_what_became_of_it(servers):
     pyraft("members", "remove", "n9", servers=servers, code=1)
     pyraft("put", "", "x", servers=servers, code=2)
     pyraft("get", servers=servers, code=2)
-    pyraft("status", "--timeout", "0.5", code=1)  # nobody is there
+    pyraft("status", "--timeout", "0.5", code=1)  # No server is listening.
     pyraft("put", "a", "x", "--timeout", "0.5", code=3)
     follower = next(m for m in json.loads(pyraft_status(servers))["members"] if m["role"] == "follower")["id"]
     pyraft("members", "lead", follower, servers=servers)
-    eventually(lambda: json.loads(pyraft_status(servers))["leader"] == follower, "all say who leads now")
+    eventually(lambda: json.loads(pyraft_status(servers))["leader"] == follower, "the new leader is reported")
 
 
 def pyraft_status(servers):
@@ -206,7 +206,7 @@ from pyraft.cli.main import main
 
 class Event(threading.Event):
     def wait(self, timeout=None):
-        with self._cond:  # as in the real one, for an instant
+        with self._cond:  # the real wait() also holds this lock briefly
             signal.raise_signal(signal.SIGTERM)
         return super().wait(timeout)
 
@@ -215,7 +215,7 @@ sys.exit(main(["serve", *sys.argv[1:]]))
 """
 
 
-def test_a_server_ends_whenever_the_signal_comes(tmp_path):
+def test_server_exits_on_a_signal_delivered_inside_event_wait(tmp_path):
     (port,) = free_ports(1)
     options = ["--id", "n1", "--address", f"127.0.0.1:{port}", "--clients", "127.0.0.1:0"]
     command = [sys.executable, "-c", _SIGNAL_AT_A_BAD_TIME, str(tmp_path), *options]

@@ -1,4 +1,4 @@
-"""Standard input, output and errors as shells, cron jobs and pipes leave them."""
+"""Tests for the CLI with closed, broken or unusual standard streams, as in cron jobs and pipelines."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from tests.support.ports import free_ports
 STATUS = {"healthy": False, "members": [], "headline": "nobody leads", "wrong": ["a", "b"]}
 
 
-def unread():
-    """A pipe whose reader has gone."""
+def broken_pipe():
+    """Return the write end of a pipe whose read end is closed."""
     reader, writer = os.pipe()
     os.close(reader)
     return open(writer, "w", encoding="utf-8")
 
 
-def test_no_file_gets_the_number_of_a_stream_that_was_closed():
-    """What is written there as an error would get into the data of a server."""
+def test_descriptors_of_closed_standard_streams_are_not_reused():
+    """If a data file reused such a descriptor, error output would corrupt it."""
     program = (
         "import os, sys; from pyraft.cli import main; code = main(['completion', 'bash']); "
         "sys.exit(100 * code + os.open(os.devnull, os.O_RDONLY))"
@@ -38,31 +38,31 @@ def test_no_file_gets_the_number_of_a_stream_that_was_closed():
     assert 2 < ended.returncode < 100
 
 
-def test_a_value_is_never_what_a_closed_or_endless_input_has(capsys, monkeypatch):
-    nobody = ["--servers", f"127.0.0.1:{free_ports(1)[0]}", "--timeout", "0.1"]
+def test_put_rejects_closed_or_endless_stdin(capsys, monkeypatch):
+    unreachable = ["--servers", f"127.0.0.1:{free_ports(1)[0]}", "--timeout", "0.1"]
     monkeypatch.setattr("sys.stdin", None)
-    assert main(["put", "x", "-", *nobody]) == 2
+    assert main(["put", "x", "-", *unreachable]) == 2
     assert "standard input is closed" in capsys.readouterr().err
     with open("/dev/zero", encoding="latin-1") as endless:
         monkeypatch.setattr("sys.stdin", endless)
-        assert main(["put", "x", "-", *nobody]) == 2
+        assert main(["put", "x", "-", *unreachable]) == 2
     assert "exceeds 3145728 bytes" in capsys.readouterr().err
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(bytes(LARGEST_MESSAGE_BYTES))))
-    assert main(["put", "x", "-", *nobody]) == 3  # that much is sent
+    assert main(["put", "x", "-", *unreachable]) == 3  # A value of exactly the limit is accepted.
 
 
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "utf-8"])
-def test_any_text_can_be_written_to_any_terminal(encoding, monkeypatch):
+def test_characters_outside_the_output_encoding_are_escaped(encoding, monkeypatch):
     written = io.BytesIO()
     monkeypatch.setattr("sys.stdout", io.TextIOWrapper(written, encoding))
     entry = {"key": "ключ", "revision": 3, "value": "x" * 100}
-    with proxy(200, body=json.dumps({"keys": [entry], "index": 3}).encode()) as place:
-        assert main(["list", "--servers", place]) == 0
+    with proxy(200, body=json.dumps({"keys": [entry], "index": 3}).encode()) as address:
+        assert main(["list", "--servers", address]) == 0
     shown = "ключ  3         " + "x" * 60 + "…\n"
     assert written.getvalue().endswith(shown.encode(encoding, "backslashreplace"))
 
 
-class Pieces(io.StringIO):
+class RecordingStream(io.StringIO):
     def __init__(self):
         super().__init__()
         self.pieces = []
@@ -72,53 +72,53 @@ class Pieces(io.StringIO):
         return len(text)
 
 
-def test_a_line_is_written_with_its_end():
-    """Where Python does not buffer, as in most containers, others might write between them."""
-    stream = Pieces()
+def test_line_and_newline_are_written_in_one_call():
+    """With unbuffered output, which is common in containers, another writer could get in between."""
+    stream = RecordingStream()
 
     tell("one", stream)
 
     assert [piece for piece in stream.pieces if piece] == ["one\n"]
 
 
-def test_the_exit_code_is_that_of_the_answer_whoever_reads_it(monkeypatch):
-    with proxy(200, body=json.dumps(STATUS).encode()) as place, unread() as output:
+def test_broken_pipe_does_not_change_the_exit_code(monkeypatch):
+    with proxy(200, body=json.dumps(STATUS).encode()) as address, broken_pipe() as output:
         monkeypatch.setattr("sys.stdout", output)
-        assert main(["status", "--servers", place]) == 1
-    with unread() as output:
+        assert main(["status", "--servers", address]) == 1
+    with broken_pipe() as output:
         monkeypatch.setattr("sys.stderr", output)
         assert main(["get", ""]) == 2
 
 
-def test_work_that_was_wanted_is_done_though_nobody_reads_about_it(monkeypatch):
-    with unread() as output:
+def test_confirmed_action_proceeds_when_stderr_is_a_broken_pipe(monkeypatch):
+    with broken_pipe() as output:
         monkeypatch.setattr("sys.stderr", output)
         confirm(Namespace(yes=True), "It replaces everything.", "Replace it?")
 
 
-def test_an_output_that_goes_on_ends_with_its_reader(monkeypatch):
+def test_watch_exits_when_its_output_pipe_is_closed(monkeypatch):
     event = {"index": 3, "whole": True, "puts": [], "deletes": [], "more": False}
     event["puts"] = [{"key": "x", "revision": 3, "value": "1"}]
-    with proxy(200, body=f"data: {json.dumps(event)}\n\n".encode()) as place, unread() as output:
+    with proxy(200, body=f"data: {json.dumps(event)}\n\n".encode()) as address, broken_pipe() as output:
         monkeypatch.setattr("sys.stdout", output)
-        assert main(["watch", "--servers", place]) == 0
+        assert main(["watch", "--servers", address]) == 0
 
 
-def test_a_state_that_broke_off_deletes_nothing(capsys):
-    """Another member knows what has happened since the latest whole event, and tells that alone."""
+def test_watch_prints_no_deletes_for_an_interrupted_full_snapshot(capsys):
+    """After a failover, the next member sends only the changes since the last complete event."""
 
     def event(index, key, is_whole, has_more=False):
         puts = [{"key": key, "revision": index, "value": "1"}]
         data = {"index": index, "whole": is_whole, "puts": puts, "deletes": [], "more": has_more}
         return f"{'' if has_more else f'id: {index}'}\ndata: {json.dumps(data)}\n\n".encode()
 
-    answers = [
+    responses = [
         (200, event(3, "a", True) + event(4, "b", False) + event(5, "z", False)[:-20]),
         (200, event(9, "a", True, has_more=True)),
         (200, event(9, "c", False)),
     ]
-    with Mock(lambda *request: answers.pop(0) if answers else (403, b"{}")).running() as place:
-        assert main(["watch", "--servers", place]) == 2
+    with Mock(lambda *request: responses.pop(0) if responses else (403, b"{}")).running() as address:
+        assert main(["watch", "--servers", address]) == 2
     assert [line.split()[:2] for line in capsys.readouterr().out.splitlines()] == [
         ["put", "a"],
         ["put", "b"],

@@ -1,4 +1,4 @@
-"""What is typed wrongly on the first day, and whether the answer says what to do."""
+"""Tests that common usage mistakes produce an error message that explains the fix."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
 
-def test_the_port_for_members_is_named_as_such(tmp_path, capsys):
+def test_connecting_to_the_member_port_is_diagnosed(tmp_path, capsys):
     with running(tmp_path, 1) as (server,):
         address = server.raft.status().address
         assert main(["get", "x", "--servers", address, "--timeout", "0.3"]) == 3
@@ -29,7 +29,7 @@ def test_the_port_for_members_is_named_as_such(tmp_path, capsys):
             client.put("x", b"1").result()
 
 
-def test_who_forgets_tls_or_has_too_much_of_it_is_told(tmp_path, capsys):
+def test_tls_mismatch_is_diagnosed_in_both_directions(tmp_path, capsys):
     tls = make_tls(tmp_path, "cluster")
     with running(tmp_path / "with", 1, tls=tls) as (server,):
         assert main(["get", "x", "--servers", server.clients, "--timeout", "0.3"]) == 3
@@ -40,7 +40,7 @@ def test_who_forgets_tls_or_has_too_much_of_it_is_told(tmp_path, capsys):
         assert "the server does not use TLS" in capsys.readouterr().err
 
 
-def test_a_token_may_come_out_of_a_file_with_its_line_end(tmp_path, capsys, monkeypatch):
+def test_trailing_newline_in_a_token_is_ignored(tmp_path, capsys, monkeypatch):
     rights = Rights([("ann", "write", hashlib.sha256(b"secret").hexdigest())])
     with running(tmp_path, 1, rights=rights) as (server,):
         arguments = ["add", "count", "--servers", server.clients]
@@ -53,11 +53,11 @@ def test_a_token_may_come_out_of_a_file_with_its_line_end(tmp_path, capsys, monk
 
 
 @pytest.mark.parametrize("between", ["\n", "\r\n", "; ", " "], ids=repr)
-def test_servers_may_come_out_of_a_file(tmp_path, monkeypatch, between):
-    (nobody,) = free_ports(1)
+def test_server_list_accepts_other_separators_and_quotes(tmp_path, monkeypatch, between):
+    (unused_port,) = free_ports(1)
     with running(tmp_path, 1) as (server,):
-        servers = f"127.0.0.1:{nobody}{between}{server.clients}{between}"
-        monkeypatch.setenv("PYRAFT_SERVERS", f"'{servers}'")  # as `docker --env-file` leaves it
+        servers = f"127.0.0.1:{unused_port}{between}{server.clients}{between}"
+        monkeypatch.setenv("PYRAFT_SERVERS", f"'{servers}'")  # `docker --env-file` keeps the quotes.
         assert main(["put", "x", "1"]) == 0
         with Client(servers) as client:
             assert client.add("x").result() == 2
@@ -79,22 +79,22 @@ def test_servers_may_come_out_of_a_file(tmp_path, monkeypatch, between):
     ],
     ids=lambda value: " ".join(value[:1]) if isinstance(value, list) else value,
 )
-def test_the_answer_says_what_to_do(arguments, hint, capsys, monkeypatch):
-    monkeypatch.setattr("signal.signal", lambda *arguments: None)  # it is this process's
+def test_usage_error_includes_a_hint(arguments, hint, capsys, monkeypatch):
+    monkeypatch.setattr("signal.signal", lambda *arguments: None)  # Keep pytest's signal handlers.
     assert main(arguments) == 2
-    said = capsys.readouterr().err
-    assert said.startswith("pyraft: ")
-    assert hint in said
+    stderr = capsys.readouterr().err
+    assert stderr.startswith("pyraft: ")
+    assert hint in stderr
 
 
 @pytest.mark.parametrize("host", ["db..example", "x" * 64, "m\udcc3ller"], ids=ascii)
-def test_a_host_that_cannot_be_is_no_traceback(host, capsys):
+def test_invalid_host_name_is_reported_without_a_traceback(host, capsys):
     assert main(["get", "x", "--servers", f"{host}:7100", "--timeout", "0.1"]) == 3
     assert "failed to connect" in capsys.readouterr().err
 
 
-@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="there is none on this system")
-def test_a_full_output_is_no_traceback_and_no_reason_to_repeat(capsys, monkeypatch):
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
+def test_full_output_device_is_reported_as_an_unknown_outcome(capsys, monkeypatch):
     full = os.open("/dev/full", os.O_WRONLY)
     with io.TextIOWrapper(io.FileIO(full, "w"), write_through=True) as output:
         monkeypatch.setattr("sys.stdout", output)
@@ -117,8 +117,8 @@ def test_a_full_output_is_no_traceback_and_no_reason_to_repeat(capsys, monkeypat
     ],
     ids=" ".join,
 )
-def test_a_path_out_of_a_variable_that_is_not_set_is_none(typed, tmp_path, monkeypatch, capsys):
-    """It would be the working directory, or a server without the guard, and a token without TLS."""
+def test_empty_path_is_rejected(typed, tmp_path, monkeypatch, capsys):
+    """An unset variable could select the working directory, or silently disable authentication or TLS."""
     monkeypatch.chdir(tmp_path)
     with pytest.raises(SystemExit, match="2"):
         main(typed)
@@ -126,21 +126,21 @@ def test_a_path_out_of_a_variable_that_is_not_set_is_none(typed, tmp_path, monke
     assert not os.listdir(tmp_path)
 
 
-def test_a_servers_directory_is_no_backup(tmp_path, capsys):
+def test_restore_rejects_a_directory(tmp_path, capsys):
     assert main(["restore", str(tmp_path), "--yes"]) == 2
     assert "is a directory, but a backup is a file written by `pyraft backup`" in capsys.readouterr().err
 
 
-def test_a_certificate_is_not_left_out_without_a_word(capsys):
+def test_client_certificate_without_ca_is_rejected(capsys):
     assert main(["put", "x", "1", "--certificate", "me.pem", "--key", "me.key"]) == 2
     assert "need --ca" in capsys.readouterr().err
 
 
-def test_a_key_is_written_under_its_own_name_whatever_private_key_is_shown(tmp_path, capsys):
-    """``--key`` behind ``colour`` must not take its place."""
+def test_key_option_does_not_override_the_key_argument(tmp_path, capsys):
+    """The TLS option ``--key`` must not replace the positional key ``colour``."""
     with running(tmp_path / "with", 1, tls=make_tls(tmp_path, "cluster")) as (server,):
-        ca, mine, private = (str(tmp_path / name) for name in ("ca.pem", "cert.pem", "key.pem"))
-        tls = ["--servers", server.clients, "--ca", ca, "--certificate", mine, "--key", private]
+        ca, certificate, private = (str(tmp_path / name) for name in ("ca.pem", "cert.pem", "key.pem"))
+        tls = ["--servers", server.clients, "--ca", ca, "--certificate", certificate, "--key", private]
         assert main(["put", "colour", "red", *tls]) == 0
         assert main(["list", *tls]) == 0
         listed = capsys.readouterr().out
@@ -162,25 +162,27 @@ def test_status_prints_member_warnings_on_stderr(tmp_path, capsys, output):
     assert "warning from" not in printed.out
 
 
-def test_no_option_takes_the_place_of_an_argument():
-    def look(parser):
-        places = [action.dest for action in parser._actions if action.dest != argparse.SUPPRESS]
-        assert len(places) == len(set(places)), f"{parser.prog} keeps two of {sorted(places)} in one place"
+def test_no_two_arguments_share_a_destination():
+    def check(parser):
+        destinations = [action.dest for action in parser._actions if action.dest != argparse.SUPPRESS]
+        assert len(destinations) == len(set(destinations)), (
+            f"{parser.prog} has a duplicate destination in {sorted(destinations)}"
+        )
         for action in parser._actions:
             if isinstance(action, argparse._SubParsersAction):
                 for child in action.choices.values():
-                    look(child)
+                    check(child)
 
-    look(make_parser())
+    check(make_parser())
 
 
-def test_a_container_whose_own_files_are_read_only_has_tls_all_the_same(tmp_path, monkeypatch):
-    """The standard library takes private keys out of files only."""
+def test_tls_works_without_a_writable_temporary_directory(tmp_path, monkeypatch):
+    """The ssl module loads private keys only from files, and a container's root may be read-only."""
     make_tls(tmp_path, "cluster")
     monkeypatch.setattr(tempfile, "tempdir", None)
     monkeypatch.setattr(tempfile, "_candidate_tempdir_list", list)
-    ca, mine, private = (str(tmp_path / name) for name in ("ca.pem", "cert.pem", "key.pem"))
-    tls = ["--ca", ca, "--certificate", mine, "--key", private]
+    ca, certificate, private = (str(tmp_path / name) for name in ("ca.pem", "cert.pem", "key.pem"))
+    tls = ["--ca", ca, "--certificate", certificate, "--key", private]
     command = [
         "serve",
         str(tmp_path / "n1"),

@@ -1,15 +1,14 @@
-"""What the documentation shows must run: a reader will type it in.
+"""Check the code blocks and links in the documentation.
 
-- ```` ```python ````: run as a program of its own, in an empty folder, within a minute.
+- ```` ```python ````: run as a standalone program in an empty directory, with a one-minute timeout.
 - ```` ```console ````, ``sh``, ``bash``, ``make``: not run, but every ``make X`` must be a target and
   every file that is named must exist.
-- A link to a file of the project, or to a heading in one: there must be one.  So it is with the files that
-  pages about the code name.
+- Links to project files and headings must resolve, and source files named in design pages must exist.
 
-A comment on the line before a python block changes that, and says why:
+A marker on the line before a Python block changes how the block is checked, and gives the reason:
 
-- ``<!-- fragment: why -->``: not a program by itself; it is only compiled.
-- ``<!-- continues: why -->``: runs after the python blocks before it, in one program.
+- ``<!-- fragment: why -->``: the block is not a complete program, so it is only compiled.
+- ``<!-- continues: why -->``: the block runs as part of the preceding program.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ SHELLS = ("console", "sh", "bash", "shell", "make")
 @dataclass(frozen=True)
 class Block:
     place: str
-    """``README.md:12``, the line of its first line of code."""
+    """The location of the first line of code, such as ``README.md:12``."""
     language: str
     code: str
     mark: str
@@ -46,7 +45,7 @@ class Block:
 
 
 def blocks_of(text: str, name: str) -> list[Block]:
-    """The fenced blocks of a page, in order."""
+    """Return the fenced code blocks of a page, in order."""
     found = []
     lines = text.splitlines()
     number = 0
@@ -62,7 +61,9 @@ def blocks_of(text: str, name: str) -> list[Block]:
             raise ValueError(f"{name}:{start}: this block is never closed")
         mark = MARK.search(lines[number - 1]) if number else None
         if mark and not mark["why"]:
-            raise ValueError(f"{name}:{number}: say why, as in <!-- {mark['kind']}: why -->")
+            raise ValueError(
+                f"{name}:{number}: the marker needs a reason, as in <!-- {mark['kind']}: why -->"
+            )
         code = textwrap.dedent("\n".join(lines[start:end])) + "\n"
         found.append(
             Block(f"{name}:{start + 1}", opening["language"].lower(), code, mark["kind"] if mark else "")
@@ -79,7 +80,10 @@ def pages() -> list[Path]:
 
 
 def programs(blocks: list[Block]) -> list[tuple[Block, str]]:
-    """The programs that the python blocks make: what continues others runs behind them, named after the last."""
+    """Return the programs formed by the Python blocks, each paired with its last block.
+
+    A block marked ``continues`` is appended to the preceding program.
+    """
     found: list[tuple[Block, str]] = []
     for block in blocks:
         if block.language != "python" or block.mark == "fragment":
@@ -104,12 +108,12 @@ SHELL_BLOCKS = [block for block in BLOCKS if block.language in SHELLS]
 
 
 @pytest.mark.parametrize("name", REQUIRED)
-def test_there_is(name):
+def test_required_page_exists(name):
     assert (PROJECT / name).is_file()
 
 
 @pytest.mark.parametrize(("block", "program"), PROGRAMS, ids=[block.place for block, _ in PROGRAMS])
-def test_the_program_runs(block, program, tmp_path):
+def test_python_example_runs(block, program, tmp_path):
     path = tmp_path / "program.py"
     path.write_text(program, encoding="utf-8")
 
@@ -124,36 +128,36 @@ def test_the_program_runs(block, program, tmp_path):
             timeout=PROGRAM_TIMEOUT,
         )
     except subprocess.TimeoutExpired as late:
-        pytest.fail(f"{block.place} did not end within {PROGRAM_TIMEOUT} s; it printed: {late.stdout}")
+        pytest.fail(f"{block.place} did not finish within {PROGRAM_TIMEOUT} s; it printed: {late.stdout}")
     assert done.returncode == 0, f"{block.place}:\n{done.stdout}\n{done.stderr}"
 
 
 @pytest.mark.parametrize("block", FRAGMENTS, ids=[block.place for block in FRAGMENTS])
-def test_the_fragment_compiles(block):
+def test_python_fragment_compiles(block):
     compile(block.code, block.place, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
 @pytest.mark.parametrize("block", SHELL_BLOCKS, ids=[block.place for block in SHELL_BLOCKS])
-def test_the_commands_name_what_exists(block):
-    assert objections(block) == []
+def test_shell_commands_refer_to_existing_targets_and_files(block):
+    assert find_problems(block) == []
 
 
-def test_no_python_hides_under_another_name():
+def test_python_blocks_use_the_python_language_tag():
     assert [block.place for block in BLOCKS if block.language in ("py", "python3", "pycon")] == []
 
 
-def test_every_mark_is_known():
+def test_block_markers_are_known():
     assert [block.place for block in BLOCKS if block.mark not in ("", "fragment", "continues")] == []
 
 
-# What a shell block names
+# Shell blocks
 
 
-def objections(block: Block) -> list[str]:
-    """What the commands of the block name and the project does not have."""
+def find_problems(block: Block) -> list[str]:
+    """Return a message for each target, module or file that the block uses and the project lacks."""
     found = []
     for command in commands(block):
-        # One `make X` after another, and programs before and after pipes.
+        # Check each command in a list or pipeline separately.
         for part in re.split(r"&&|\|\||[;|]", command):
             try:
                 words = shlex.split(part, comments=True)
@@ -161,13 +165,13 @@ def objections(block: Block) -> list[str]:
                 found.append(f"{block.place}: {part!r}: {unreadable}")
                 continue
             while words and re.fullmatch(r"\w+=.*", words[0]):
-                del words[0]  # NAME=value before the program
+                del words[0]  # Skip leading NAME=value assignments.
             found += [f"{block.place}: {what}" for what in missing(words)]
     return found
 
 
 def commands(block: Block) -> list[str]:
-    """The lines that a reader types: all, or those after ``$`` where some are output."""
+    """Return the commands in a block: the lines with a ``$`` prompt, or all lines of a plain script."""
     lines = block.code.replace("\\\n", " ").splitlines()
     typed = [line.strip().removeprefix("$").strip() for line in lines if line.lstrip().startswith("$ ")]
     return typed if typed or block.language == "console" else [line.strip() for line in lines]
@@ -187,12 +191,12 @@ def missing(words: list[str]) -> list[str]:
             path = PROJECT / module.replace(".", "/")
             if not (path.with_suffix(".py").is_file() or (path / "__main__.py").is_file()):
                 found.append(f"there is no program {module}")
-    found += [f"there is no file {word}" for word in words if is_ours(word) and not exists(word)]
+    found += [f"there is no file {word}" for word in words if is_project_path(word) and not exists(word)]
     return found
 
 
-def is_ours(word: str) -> bool:
-    """Whether the word looks like a path into the project, and not one that it makes."""
+def is_project_path(word: str) -> bool:
+    """Return whether ``word`` looks like the path of a project file rather than a generated one."""
     if re.search(r"[<>*$~:=]|^[-/]|^\.venv|^data\b", word):
         return False
     top, slash, _ = word.removeprefix("./").partition("/")
@@ -209,7 +213,7 @@ def make_targets() -> set[str]:
     return set(re.findall(r"^([a-z][\w-]*):(?!=)", makefile, flags=re.MULTILINE))
 
 
-# What links name
+# Links
 
 LINK = re.compile(r"\]\((?P<path>[^)\s#]*)(?:#(?P<heading>[^)\s]*))?\)")
 LINKED_PAGES = [
@@ -220,36 +224,36 @@ LINKED_PAGES = [
 ]
 
 
-def prose_of(text: str) -> str:
-    """The page without its fenced blocks."""
+def strip_code_blocks(text: str) -> str:
+    """Return the page without its fenced code blocks."""
     return re.sub(r"^ *(`{3,}).*?^ *\1 *$", "", text, flags=re.MULTILINE | re.DOTALL)
 
 
-def headings_of(text: str) -> set[str]:
-    """What a link may have behind ``#``, made as GitHub makes it."""
-    found = re.findall(r"^#+ +(.+?) *$", prose_of(text), flags=re.MULTILINE)
+def heading_anchors(text: str) -> set[str]:
+    """Return the anchors that GitHub generates for the page's headings."""
+    found = re.findall(r"^#+ +(.+?) *$", strip_code_blocks(text), flags=re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in found}
 
 
 def dead_links(page: Path, text: str) -> list[str]:
     found = []
-    for link in LINK.finditer(prose_of(text)):
+    for link in LINK.finditer(strip_code_blocks(text)):
         if "://" in link["path"]:
             continue
         target = page.parent / link["path"] if link["path"] else page
         if not target.exists():
             found.append(f"{link[0]}: there is no such file")
-        elif link["heading"] and link["heading"] not in headings_of(target.read_text(encoding="utf-8")):
+        elif link["heading"] and link["heading"] not in heading_anchors(target.read_text(encoding="utf-8")):
             found.append(f"{link[0]}: there is no such heading")
     return found
 
 
 @pytest.mark.parametrize("page", LINKED_PAGES, ids=lambda page: page.relative_to(PROJECT).as_posix())
-def test_links_lead_somewhere(page):
+def test_page_has_no_dead_links(page):
     assert dead_links(page, page.read_text(encoding="utf-8")) == []
 
 
-def test_a_dead_link_is_found():
+def test_dead_links_are_detected():
     text = "# A page\n[a](no-such.md) [b](#no-such) [c](README.md#install) [d](#a-page) [e](https://example.org/x)\n"
 
     assert len(dead_links(PROJECT / "PAGE.md", text.replace("(#", "(README.md#"))) == 3
@@ -268,8 +272,8 @@ DESIGN = [
 
 
 @pytest.mark.parametrize("page", DESIGN, ids=lambda page: page.relative_to(PROJECT).as_posix())
-def test_the_files_that_pages_about_the_code_name_are_there(page):
-    there = [
+def test_source_files_named_in_design_pages_exist(page):
+    existing = [
         f"/{path.relative_to(PROJECT).as_posix()}"
         for top in ("pyraft", "tests")
         for path in (PROJECT / top).rglob("*.py")
@@ -277,17 +281,17 @@ def test_the_files_that_pages_about_the_code_name_are_there(page):
 
     named = set(re.findall(r"`([\w/]+\.py)`", page.read_text(encoding="utf-8")))
 
-    assert [name for name in sorted(named) if not any(path.endswith(f"/{name}") for path in there)] == []
+    assert [name for name in sorted(named) if not any(path.endswith(f"/{name}") for path in existing)] == []
 
 
-def test_readme_needs_no_local_picture_but_the_dashboard():
-    """The README is also the package description, where a local picture shows only its alternative text."""
+def test_dashboard_is_the_only_local_image_in_the_readme():
+    """The README is also the package description, where a local image shows only its alt text."""
     readme = (PROJECT / "README.md").read_text(encoding="utf-8")
 
     assert re.findall(r"!\[[^\]]*\]\((?!https://)([^)]*)", readme) == ["docs/images/dashboard.png"]
 
 
-# The checker itself
+# Tests for the checks above
 
 PAGE = """
 ```python
@@ -314,7 +318,7 @@ not a block
 """
 
 
-def test_the_blocks_of_a_page_are_found():
+def test_code_blocks_are_parsed():
     blocks = blocks_of(PAGE, "PAGE.md")
 
     assert [(block.place, block.language, block.mark) for block in blocks] == [
@@ -328,7 +332,7 @@ def test_the_blocks_of_a_page_are_found():
 
 
 @pytest.mark.parametrize("page", ["```python\nx = 1\n", "<!-- fragment: -->\n```python\nx\n```\n"])
-def test_a_page_that_cannot_be_read_is_refused(page):
+def test_malformed_page_is_rejected(page):
     with pytest.raises(ValueError, match=r"PAGE\.md"):
         blocks_of(page, "PAGE.md")
 
@@ -345,8 +349,8 @@ def test_a_page_that_cannot_be_read_is_refused(page):
         ("sh", "echo 'unclosed\n"),
     ],
 )
-def test_a_command_that_names_nothing_is_found(language, code):
-    assert len(objections(Block("PAGE.md:1", language, code, ""))) == 1
+def test_invalid_command_is_detected(language, code):
+    assert len(find_problems(Block("PAGE.md:1", language, code, ""))) == 1
 
 
 @pytest.mark.parametrize(
@@ -356,9 +360,12 @@ def test_a_command_that_names_nothing_is_found(language, code):
             "console",
             '$ PYTHON=python3.13 make -j2 test ARGS="-k election -x"  # all of it\n3 passed in tests/x.py\n',
         ),
-        ("sh", "make check\n.venv/bin/python -m pytest tests/e2e/docs/test_docs.py::test_there_is\n"),
+        (
+            "sh",
+            "make check\n.venv/bin/python -m pytest tests/e2e/docs/test_docs.py::test_required_page_exists\n",
+        ),
         ("sh", "pip install pyraft-consensus\nls data/n1 ~/x.py\n"),
     ],
 )
-def test_a_command_that_works_is_left_alone(language, code):
-    assert objections(Block("PAGE.md:1", language, code, "")) == []
+def test_valid_command_is_accepted(language, code):
+    assert find_problems(Block("PAGE.md:1", language, code, "")) == []

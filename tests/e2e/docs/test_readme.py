@@ -1,4 +1,4 @@
-"""The first examples that a user runs: the README's quickstart and the tutorial's three-process counter."""
+"""Tests for the README's examples and the tutorial's three-process counter."""
 
 import re
 import shutil
@@ -21,7 +21,7 @@ EXAMPLE = PROJECT / "examples" / "first_cluster.py"
 
 
 class Terminal:
-    """One server, what is typed into it, and what it prints."""
+    """A process that runs the example, with its input and captured output."""
 
     def __init__(self, program, id):
         self.printed = program.parent / f"{id}.printed"
@@ -37,12 +37,12 @@ class Terminal:
     def lines(self):
         return self.printed.read_text(encoding="utf-8").splitlines()
 
-    def ask(self, number):
-        """Types the number, and returns the line that answers it."""
+    def enter(self, number):
+        """Enter ``number`` and return the line printed in response."""
         before = len(self.lines())
         self.process.stdin.write(b"%d\n" % number)
         self.process.stdin.flush()
-        eventually(lambda: len(self.lines()) > before, "an answer")
+        eventually(lambda: len(self.lines()) > before, "a response is printed")
         return self.lines()[before]
 
     def kill(self):
@@ -54,12 +54,12 @@ def test_the_readme_shows_the_quickstart_file():
     assert QUICKSTART.read_text(encoding="utf-8").endswith(PROGRAM)
 
 
-def test_the_quickstart_prints_what_the_readme_says(tmp_path):
+def test_the_quickstart_prints_the_output_shown_in_the_readme(tmp_path):
     program = PROGRAM
     for number, port in enumerate(free_ports(3), 1):
         program = program.replace(f"127.0.0.1:721{number}", f"127.0.0.1:{port}")
 
-    assert output_of(program, tmp_path) == "counter: 5\n"
+    assert run_program(program, tmp_path) == "counter: 5\n"
     assert 'python examples/quickstart.py      # prints "counter: 5"' in README
 
 
@@ -68,13 +68,13 @@ def test_the_client_example_runs_against_a_server(tmp_path):
     with Server(
         tmp_path, id="n1", address=address, clients="127.0.0.1:0", bootstrap={"n1": address}
     ) as server:
-        printed = output_of(CLIENT_PROGRAM.replace("127.0.0.1:7100", server.clients), tmp_path)
+        printed = run_program(CLIENT_PROGRAM.replace("127.0.0.1:7100", server.clients), tmp_path)
 
         assert re.fullmatch(r"fencing token: \d+\n", printed)
         assert server.client().get("colour").result().value == b"blue"
 
 
-def output_of(program, directory):
+def run_program(program, directory):
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=directory, capture_output=True, text=True, timeout=2 * PATIENCE
     )
@@ -88,7 +88,7 @@ def test_the_tutorial_has_the_three_command_lines():
 
 
 @pytest.mark.parametrize("given", [[], ["n4"]], ids=["nothing", "an unknown name"])
-def test_the_example_asks_which_server_it_is(given):
+def test_example_prints_usage_without_a_valid_server_id(given):
     done = subprocess.run([sys.executable, EXAMPLE, *given], capture_output=True, text=True, check=False)
 
     assert (done.returncode, done.stderr) == (
@@ -98,7 +98,7 @@ def test_the_example_asks_which_server_it_is(given):
 
 
 @pytest.mark.slow
-def test_the_others_go_on_when_the_leader_is_killed_and_it_comes_back_with_an_empty_disk(tmp_path):
+def test_example_survives_a_killed_leader_that_rejoins_with_an_empty_disk(tmp_path):
     text = EXAMPLE.read_text(encoding="utf-8")
     for number, port in enumerate(free_ports(3), 1):
         text = text.replace(f"127.0.0.1:720{number}", f"127.0.0.1:{port}")
@@ -106,22 +106,22 @@ def test_the_others_go_on_when_the_leader_is_killed_and_it_comes_back_with_an_em
     program.write_text(text, encoding="utf-8")
     servers = {id: Terminal(program, id) for id in ("n1", "n2", "n3")}
     try:
-        eventually(lambda: all(server.lines() for server in servers.values()), "each names the leader")
-        answers = {}
+        eventually(lambda: all(server.lines() for server in servers.values()), "all report a leader")
+        responses = {}
 
-        def somebody_counts(number):
-            """Asks all servers that run, again until one of them leads."""
-            answers.update({id: server.ask(number) for id, server in servers.items()})
-            return next((id for id, answer in answers.items() if answer.startswith("counter: ")), None)
+        def try_add(number):
+            """Send ``number`` to every running server. Return the ID of the one that applied it, or None."""
+            responses.update({id: server.enter(number) for id, server in servers.items()})
+            return next((id for id, response in responses.items() if response.startswith("counter: ")), None)
 
-        leader = eventually(lambda: somebody_counts(5), "a leader adds")
-        assert answers[leader] == "counter: 5"
-        assert any(" is not the leader: send the command to " in answer for answer in answers.values())
+        leader = eventually(lambda: try_add(5), "the leader applies the command")
+        assert responses[leader] == "counter: 5"
+        assert any(" is not the leader: send the command to " in response for response in responses.values())
 
         servers.pop(leader).kill()
-        answers.clear()
-        second = eventually(lambda: somebody_counts(2), "the next leader adds")
-        assert answers[second] == "counter: 7"
+        responses.clear()
+        second = eventually(lambda: try_add(2), "the new leader applies the command")
+        assert responses[second] == "counter: 7"
 
         shutil.rmtree(tmp_path / "data" / leader)
         servers[leader] = Terminal(program, leader)

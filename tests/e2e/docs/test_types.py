@@ -1,4 +1,4 @@
-"""What the documentation and the examples show satisfies type checkers: users copy it into checked code."""
+"""Type-check the documentation's code and the examples, which users copy into type-checked projects."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import pytest
 
 from tests.e2e.docs.test_docs import FRAGMENTS, PROGRAMS, PROJECT
 
-# Fragments take names from the text around them, and may use what tests do not install.
+# Fragments use names from the surrounding text, and may import packages that are not installed.
 PARTIAL = '# mypy: disable-error-code="name-defined, import-not-found, import-untyped"\n'
 EXAMPLES = sorted((PROJECT / "examples").rglob("*.py"))
 
 
 def check(*files):
-    """What mypy, as it is without settings, says of ``files``, functions without annotations included."""
+    """Run mypy on ``files`` without a config file, including unannotated functions, and return its output."""
     folders = {str(path.parent) for path in files}
     options = ["--config-file=", "--check-untyped-defs", "--follow-imports=silent", "--scripts-are-modules"]
     done = subprocess.run(
@@ -37,24 +37,24 @@ def check(*files):
 
 
 @pytest.mark.slow
-def test_every_block_and_every_example_has_sound_types(tmp_path):
+def test_code_blocks_and_examples_pass_mypy(tmp_path):
     files = []
     for block, program in PROGRAMS:
-        files.append(tmp_path / f"{name_of(block.place)}.py")
+        files.append(tmp_path / f"{module_name(block.place)}.py")
         files[-1].write_text(program)
     for block in FRAGMENTS:
-        files.append(tmp_path / f"{name_of(block.place)}.py")
+        files.append(tmp_path / f"{module_name(block.place)}.py")
         files[-1].write_text(PARTIAL + block.code)
 
-    said = check(*files, *EXAMPLES)
-    assert said.startswith("Success: "), said
+    output = check(*files, *EXAMPLES)
+    assert output.startswith("Success: "), output
 
 
-def name_of(place):
+def module_name(place):
     return "".join(letter if letter.isalnum() else "_" for letter in place)
 
 
-def test_a_slip_is_found(tmp_path):
+def test_typos_and_type_errors_are_detected(tmp_path):
     program = tmp_path / "slip.py"
     program.write_text(
         "from pyraft import Log, Rafd\nfrom pyraft.transport import TcpTransprot\nLog(1, 1).data + 1\n"

@@ -1,29 +1,29 @@
-"""Clients of a mixed cluster that write all along, whoever leads and whoever is away."""
+"""Clients that write to a mixed cluster continuously, through leader changes and failures."""
 
 from __future__ import annotations
 
 import itertools
 import threading
 
-from tests.e2e.interop.clusters import Cluster, GoneError, Member, NotDoneError
+from tests.e2e.interop.clusters import Cluster, Member, OperationError, ServerExitedError
 
-_AGAIN_SECONDS = 0.02
-"""How long a client waits before it tries a command again that was refused."""
-_ANSWER_SECONDS = 5.0
+_RETRY_SECONDS = 0.02
+"""The delay before a client retries a rejected command."""
+_RESPONSE_SECONDS = 5.0
 _STATUS_SECONDS = 0.3
-"""How long a client waits for an answer before it turns to another server."""
+"""How long a client waits for a status response before it tries another server."""
 
 
 class Writers:
-    """Threads that write one numbered command after the other.
+    """Threads that each write a sequence of numbered commands.
 
-    What was acknowledged is in ``cluster.acknowledged`` at the end.  A command whose outcome is
-    unknown is never sent again, so that each may be there at most once.
+    On exit, the acknowledged commands are added to ``cluster.acknowledged``. A command with an unknown
+    outcome is never retried, so each command must be applied at most once.
     """
 
     def __init__(self, cluster: Cluster, count: int = 2) -> None:
         self._cluster = cluster
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._lock = threading.Lock()
         self._done = threading.Condition(self._lock)
         self._acknowledged: list[str] = []
@@ -36,7 +36,7 @@ class Writers:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
         for thread in self._threads:
             thread.join(60)
             assert not thread.is_alive(), "a client is stuck"
@@ -44,7 +44,7 @@ class Writers:
         assert not self._errors, self._errors
 
     def wait_for_more(self, count: int = 20) -> None:
-        """Wait until ``count`` further commands were acknowledged."""
+        """Wait until ``count`` more commands have been acknowledged."""
         with self._done:
             goal = len(self._acknowledged) + count
             assert self._done.wait_for(lambda: self._errors or len(self._acknowledged) >= goal, 60), (
@@ -56,7 +56,7 @@ class Writers:
         try:
             for number in itertools.count():
                 command = f"w-client{client}-{number}"
-                while not self._over.is_set():
+                while not self._stopped.is_set():
                     leader = leader or self._leader()
                     outcome = self._outcome(leader, command)
                     if outcome == "acknowledged":
@@ -64,8 +64,8 @@ class Writers:
                     leader = None
                     if outcome == "unknown":
                         break
-                    self._over.wait(_AGAIN_SECONDS)
-                if self._over.is_set():
+                    self._stopped.wait(_RETRY_SECONDS)
+                if self._stopped.is_set():
                     return
         except BaseException as error:
             with self._done:
@@ -74,11 +74,11 @@ class Writers:
 
     def _outcome(self, leader: Member, command: str) -> str:
         try:
-            leader.send("apply", prefix=command, size=len(command)).result(_ANSWER_SECONDS)
-        except NotDoneError as error:
+            leader.send("apply", prefix=command, size=len(command)).result(_RESPONSE_SECONDS)
+        except OperationError as error:
             assert error.outcome in ("refused", "unknown"), error
             return error.outcome
-        except (GoneError, TimeoutError):
+        except (ServerExitedError, TimeoutError):
             return "unknown"
         with self._done:
             self._acknowledged.append(command)
@@ -86,12 +86,12 @@ class Writers:
         return "acknowledged"
 
     def _leader(self) -> Member:
-        """Who says that it leads; anybody if nobody does, who will refuse then or is gone."""
+        """Return a member that claims to be the leader, or an arbitrary member if there is none."""
         members = self._cluster.running()
         for member in members:
             try:
                 if member.send("status").result(_STATUS_SECONDS)["state"] == "Leader":
                     return member
-            except (GoneError, NotDoneError, TimeoutError):
+            except (ServerExitedError, OperationError, TimeoutError):
                 continue
         return (members or list(self._cluster.members.values()))[0]

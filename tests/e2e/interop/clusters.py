@@ -1,6 +1,6 @@
-"""Clusters of Go and Python servers, each a process of its own, under one set of orders.
+"""Clusters of Go and Python server processes, driven through a common control protocol.
 
-Everything waits on conditions, with patience that is nearly never used up.
+All waits poll a condition, with a generous timeout that a passing test rarely approaches.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from typing import Any
 
 from .links import Links
 
-PATIENCE = 60.0
-"""Seconds after which something that should happen counts as not happening."""
+TIMEOUT = 60.0
+"""Seconds to wait for a condition before failing the test."""
 
 _BUILD_SECONDS = 400
 
@@ -40,30 +40,37 @@ SETTINGS = {
     "store": "boltdb",
     "protocol": 3,
 }
-"""What servers get unless a test says otherwise; snapshots are taken when they are asked for."""
+"""The default server settings. With these, servers take snapshots only on request."""
 
 
-class NotDoneError(Exception):
-    """A server answered with an error.  ``outcome``: "refused" (in nobody's log), "unknown" or "other"."""
+class OperationError(Exception):
+    """An error response from a server.
+
+    Attributes:
+        outcome: "refused" (the command is in no log), "unknown" or "other".
+    """
 
     def __init__(self, server: str, text: str, outcome: str) -> None:
         super().__init__(f"{server}: {text} [{outcome}]")
         self.outcome = outcome
 
 
-class GoneError(Exception):
-    """The server's process ended before it answered."""
+class ServerExitedError(Exception):
+    """The server process exited before it responded."""
 
 
 def build_go(module: str, package: str, target: Path, *command: str) -> str | None:
-    """Build ``package`` of the Go module ``module`` as ``target``; return why that is impossible, or None.
+    """Build ``package`` of the Go module ``module`` into ``target``.
 
     Args:
-        command: of Go, with which to build; "build" if left out.
+        command: The ``go`` subcommand and its flags. Defaults to "build".
+
+    Returns:
+        None on success, or else the reason for the failure. ``.ci/run`` greps for these reasons.
     """
     go = shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
     if go is None:
-        return "there is no Go to build the other implementation with"
+        return "Go is not installed, so the hashicorp/raft programs cannot be built"
     try:
         built = subprocess.run(
             [go, *(command or ("build",)), "-buildvcs=false", "-mod=readonly", "-o", target, package],
@@ -73,22 +80,22 @@ def build_go(module: str, package: str, target: Path, *command: str) -> str | No
             timeout=_BUILD_SECONDS,
         )
     except subprocess.TimeoutExpired:
-        return f"the other implementation cannot be built within {_BUILD_SECONDS} s"
-    return f"the other implementation cannot be built: {built.stderr[-500:]}" if built.returncode else None
+        return f"failed to build the Go program: timed out after {_BUILD_SECONDS} s"
+    return f"failed to build the Go program: {built.stderr[-500:]}" if built.returncode else None
 
 
-def eventually(holds: Callable[[], Any], what: str, timeout: float = PATIENCE) -> Any:
-    """Wait until ``holds()`` is true, and return what it returned; AssertionError naming ``what``."""
+def eventually(holds: Callable[[], Any], what: str, timeout: float = TIMEOUT) -> Any:
+    """Wait until ``holds()`` is true and return its value. On timeout, fail with the description ``what``."""
     deadline = time.monotonic() + timeout
     while not (found := holds()):
         if time.monotonic() > deadline:
-            raise AssertionError(f"not within {timeout:g} s: {what}")
+            raise AssertionError(f"timed out after {timeout:g} s waiting until: {what}")
         time.sleep(0.02)
     return found
 
 
 class Process:
-    """A server process that takes orders (go/server/main.go, server.py)."""
+    """A server process controlled through its standard streams (see go/server/main.go and server.py)."""
 
     def __init__(self, id: str, command: list[str], log: Path) -> None:
         self.id = id
@@ -106,32 +113,32 @@ class Process:
         self._reader.start()
 
     def wait_ready(self) -> None:
-        self._ready.result(PATIENCE)
+        self._ready.result(TIMEOUT)
 
     def send(self, do: str, **arguments: Any) -> Future[Any]:
-        """Give an order; the future has what the server answers, NotDoneError or GoneError."""
+        """Send a request. The future resolves to the result, or fails with OperationError or ServerExitedError."""
         number, future = next(self._numbers), Future[Any]()
         assert self._process.stdin is not None
         with self._lock:
-            if self._waiting is _NOBODY:
-                future.set_exception(GoneError(f"{self.id} has ended"))
+            if self._waiting is _EXITED:
+                future.set_exception(ServerExitedError(f"{self.id} has exited"))
                 return future
             self._waiting[number] = future
             try:
                 self._process.stdin.write(json.dumps({"n": number, "do": do, "with": arguments}) + "\n")
                 self._process.stdin.flush()
             except OSError:
-                pass  # it has ended, and the reader says so to everybody who waits
+                pass  # The process has exited; the reader thread fails all pending futures.
         return future
 
     def signal(self, number: int) -> None:
         self._process.send_signal(number)
 
     def kill(self) -> None:
-        """End it as a crash does, and wait until it is gone."""
+        """Kill the process with SIGKILL and wait for it to exit."""
         self._process.kill()
-        self._process.wait(PATIENCE)
-        self._reader.join(PATIENCE)
+        self._process.wait(TIMEOUT)
+        self._reader.join(TIMEOUT)
         for end in (self._process.stdin, self._process.stdout):
             try:
                 assert end is not None
@@ -142,27 +149,29 @@ class Process:
     def _read(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            answer = json.loads(line)
+            response = json.loads(line)
             with self._lock:
-                future = self._waiting.pop(answer["n"])
-            if "error" in answer:
-                future.set_exception(NotDoneError(self.id, answer["error"], answer["outcome"]))
+                future = self._waiting.pop(response["n"])
+            if "error" in response:
+                future.set_exception(OperationError(self.id, response["error"], response["outcome"]))
             else:
-                future.set_result(answer.get("ok"))
+                future.set_result(response.get("ok"))
         with self._lock:
-            left, self._waiting = self._waiting, _NOBODY
+            left, self._waiting = self._waiting, _EXITED
         for future in left.values():
-            future.set_exception(GoneError(f"{self.id} has ended; its log says:\n{self.last_words()}"))
+            future.set_exception(
+                ServerExitedError(f"{self.id} has exited; end of its log:\n{self.log_tail()}")
+            )
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         return self.log.read_text(errors="replace")[-3000:]
 
 
-_NOBODY: dict[int, Future[Any]] = {}
+_EXITED: dict[int, Future[Any]] = {}
 
 
 class Member:
-    """One server of a cluster, while it runs and while it does not."""
+    """A cluster member, whether or not its process is running."""
 
     def __init__(self, id: str, language: str, settings: dict[str, Any]) -> None:
         self.id = id
@@ -175,33 +184,33 @@ class Member:
         return str(self.settings["advertise"])
 
     def send(self, do: str, **arguments: Any) -> Future[Any]:
-        """As ``Process.send``; also while it does not run."""
+        """Send a request like ``Process.send``. The future fails with ServerExitedError if the member is down."""
         process = self.process
         if process is None:
             gone = Future[Any]()
-            gone.set_exception(GoneError(f"{self.id} does not run"))
+            gone.set_exception(ServerExitedError(f"{self.id} is not running"))
             return gone
         return process.send(do, **arguments)
 
-    def ask(self, do: str, **arguments: Any) -> Any:
-        return self.send(do, **arguments).result(PATIENCE)
+    def request(self, do: str, **arguments: Any) -> Any:
+        return self.send(do, **arguments).result(TIMEOUT)
 
     def status(self) -> dict[str, Any]:
-        return dict(self.ask("status"))
+        return dict(self.request("status"))
 
 
 def done(leader: Member, do: str, **arguments: Any) -> bool:
-    """Whether ``leader`` did it; False if it was deposed meanwhile, which a busy machine does, too."""
+    """Run an operation on ``leader``. Return False if it lost leadership, which can happen under load."""
     try:
-        leader.ask(do, **arguments)
-    except NotDoneError as error:
+        leader.request(do, **arguments)
+    except OperationError as error:
         assert error.outcome != "other", error
         return False
     return True
 
 
 class Cluster:
-    """Servers n1, n2, … in the given languages ("go", "py"), and what was acknowledged to clients."""
+    """Servers n1, n2, … in the given languages ("go" or "py"), and a record of acknowledged commands."""
 
     def __init__(
         self,
@@ -213,11 +222,11 @@ class Cluster:
         ids: str = "n",
         **settings: Any,
     ) -> None:
-        """Make them, without starting any.
+        """Create the members without starting them.
 
         Args:
-            ids: what stands before the numbers in their ids.
-            settings: other than SETTINGS.
+            ids: The prefix of the server IDs.
+            settings: Overrides for SETTINGS.
         """
         self._ids = ids
         self._folder = folder
@@ -229,7 +238,7 @@ class Cluster:
         self.acknowledged: list[str] = []
         self._names = itertools.count(1)
         for language in languages:
-            self.enrol(language)
+            self.create_member(language)
 
     def __enter__(self) -> Cluster:
         return self
@@ -239,13 +248,13 @@ class Cluster:
             if member.process is not None:
                 member.process.kill()
                 if error is not None:
-                    print(f"---- {member.id} ({member.language}):\n{member.process.last_words()}")
+                    print(f"---- {member.id} ({member.language}):\n{member.process.log_tail()}")
         self.links.__exit__()
 
     # Servers.
 
-    def enrol(self, language: str) -> Member:
-        """A further server; it does not run yet and belongs to nobody."""
+    def create_member(self, language: str) -> Member:
+        """Create another server, without starting it or adding it to the Raft configuration."""
         id = f"{self._ids}{len(self.members) + 1}"
         bind, advertise = self.links.add(id)
         settings = {**self._settings, "id": id, "bind": bind, "advertise": advertise}
@@ -253,11 +262,11 @@ class Cluster:
         return self.members[id]
 
     def of(self, language: str) -> Member:
-        """The first server that is written in ``language``."""
+        """Return the first server that is implemented in ``language``."""
         return next(member for member in self.members.values() if member.language == language)
 
     def start(self, *ids: str) -> None:
-        """Start servers, all if none is named, and wait until they take orders."""
+        """Start the given servers, or all by default, and wait until they accept requests."""
         chosen = [self.members[id] for id in ids or self.members]
         for member in chosen:
             member.settings["path"] = str(self._folder / f"{member.id}-{member.language}")
@@ -278,20 +287,20 @@ class Cluster:
             process.kill()
 
     def restart(self, *ids: str) -> None:
-        """Kill those servers at once, and start them again."""
+        """Kill all the given servers, and then start them again."""
         self.kill(*ids)
         self.start(*ids)
 
     def stop(self, id: str) -> None:
-        """Shut a server down in good order."""
+        """Shut a server down gracefully."""
         member = self.members[id]
         assert member.process is not None
         try:
-            member.send("shutdown").result(PATIENCE if member.language == "py" else 10)
+            member.send("shutdown").result(TIMEOUT if member.language == "py" else 10)
         except TimeoutError:
-            # Go's Shutdown() waits for replication threads, which may wait for ever themselves.
-            assert member.language == "go", f"{id} does not shut down"
-            member.process.signal(signal.SIGQUIT)  # its stacks go to its log
+            # Go's Shutdown() waits for the replication goroutines, which can block forever.
+            assert member.language == "go", f"{id} did not shut down"
+            member.process.signal(signal.SIGQUIT)  # Dump the goroutine stacks to the log.
         self.kill(id)
 
     def pause(self, id: str) -> None:
@@ -309,7 +318,7 @@ class Cluster:
 
     def bootstrap(self, *by: Member) -> None:
         for member in by:
-            member.ask("bootstrap", servers=[self.entry(other) for other in self.members.values()])
+            member.request("bootstrap", servers=[self.entry(other) for other in self.members.values()])
 
     def entry(self, member: Member, suffrage: str = "Voter") -> dict[str, str]:
         return {"id": member.id, "address": member.address, "suffrage": suffrage}
@@ -317,37 +326,37 @@ class Cluster:
     # Leaders.
 
     def leader(self, among: Iterable[Member] | None = None) -> Member:
-        """Wait until most of those asked (all that run) name one of them, who leads; return that one."""
-        asked = list(among or self.running())
+        """Wait until a quorum of ``among`` (default: all running) agrees on a leader, and return it."""
+        queried = list(among or self.running())
 
         def agreed() -> Member | None:
-            said = {member.id: member.status() for member in asked}
-            for member in asked:
-                followed = sum(s["leader"] == member.id for s in said.values())
-                if said[member.id]["state"] == "Leader" and followed > len(self.voters(said)) // 2:
+            reported = {member.id: member.status() for member in queried}
+            for member in queried:
+                followed = sum(s["leader"] == member.id for s in reported.values())
+                if reported[member.id]["state"] == "Leader" and followed > len(self.voters(reported)) // 2:
                     return member
             return None
 
-        found = eventually(agreed, f"one of {[member.id for member in asked]} leads")
+        found = eventually(agreed, f"one of {[member.id for member in queried]} leads")
         assert isinstance(found, Member)
         return found
 
-    def voters(self, said: dict[str, dict[str, Any]]) -> list[str]:
-        """Of the configuration that the furthest of those who were asked has."""
-        furthest = max(said.values(), key=lambda status: (status["term"], status["last_index"]))
+    def voters(self, reported: dict[str, dict[str, Any]]) -> list[str]:
+        """Return the voters according to the most up-to-date of the given statuses."""
+        furthest = max(reported.values(), key=lambda status: (status["term"], status["last_index"]))
         return [m["id"] for m in furthest["members"] if m["suffrage"] == "Voter"]
 
     def lead(self, member: Member, among: Iterable[Member] | None = None) -> Member:
-        """Have leadership transferred until ``member`` has it."""
+        """Request leadership transfers until ``member`` is the leader."""
 
         def leads() -> bool:
             leader = self.leader(among)
             if leader is member:
                 return True
             try:
-                leader.ask("transfer", id=member.id, address=member.address)
-            except NotDoneError:
-                pass  # elections on a busy machine; asked again
+                leader.request("transfer", id=member.id, address=member.address)
+            except OperationError:
+                pass  # A transfer can fail under load; retry.
             return False
 
         eventually(leads, f"{member.id} leads")
@@ -356,39 +365,43 @@ class Cluster:
     # Clients.
 
     def apply(self, size: int, among: Iterable[Member] | None = None, extensions: str = "") -> None:
-        """Have one command of ``size`` bytes applied by who leads."""
+        """Apply one command of ``size`` bytes through the current leader."""
         while self._outcome(among, "apply", size=size, prefix="", extensions=extensions) is None:
             pass
 
     def write(self, count: int, among: Iterable[Member] | None = None) -> None:
-        """Have ``count`` small commands applied by who leads; each must be there once at the end."""
+        """Apply ``count`` small commands through the leader, and record them as acknowledged."""
         done = None
         while done != count:
-            prefix = f"w{next(self._names)}-"  # what is in doubt is not sent again
+            # Use a new prefix, so that commands with an unknown outcome are not resent.
+            prefix = f"w{next(self._names)}-"
             done = self._outcome(among, "write", count=count, prefix=prefix)
         self.acknowledged += [f"{prefix}{i}" for i in range(count)]
 
     def _outcome(self, among: Iterable[Member] | None, do: str, **arguments: Any) -> Any:
-        """What the leader answers; None if it was deposed meanwhile, which a busy machine does, too."""
+        """Return the leader's response, or None if it lost leadership, which can happen under load."""
         try:
-            return self.leader(among).ask(do, **arguments)
-        except NotDoneError as error:
+            return self.leader(among).request(do, **arguments)
+        except OperationError as error:
             assert error.outcome != "other", error
             return None
 
     def verify(self, leader: Member) -> None:
-        """Have ``leader`` make sure that it leads; again where it was deposed meanwhile."""
+        """Have ``leader`` verify its leadership, and retry if it loses leadership first."""
 
         def verified() -> bool:
             self.lead(leader)
             return done(leader, "verify")
 
-        eventually(verified, f"{leader.id} knows that it leads")
+        eventually(verified, f"{leader.id} has verified its leadership")
 
     def change(
         self, do: str, member: Member, by: Member | None = None, among: Iterable[Member] | None = None
     ) -> None:
-        """Add, demote or remove ``member``, by who leads or by ``by``; again where that one was deposed meanwhile."""
+        """Add, demote or remove ``member``, and retry if the leader changes.
+
+        If ``by`` is given, leadership is transferred to it first.
+        """
         suffrage = {"add_voter": "Voter", "add_nonvoter": "Nonvoter", "demote": "Nonvoter", "remove": None}[
             do
         ]
@@ -403,20 +416,20 @@ class Cluster:
 
         eventually(changed, f"{do} {member.id}")
 
-    # What must hold.
+    # Invariants.
 
     def converge(self) -> dict[str, Any]:
-        """Wait until all that run have applied the same; return what the leader says of itself.
+        """Wait until all running members have applied the same commands, and return the leader's status.
 
         Raises:
-            AssertionError: they do not, or something acknowledged is missing or there twice.
+            AssertionError: The members do not converge, or a command was lost or applied twice.
         """
         while True:
             leader = self.leader()
             try:
-                leader.ask("barrier")
+                leader.request("barrier")
                 break
-            except NotDoneError:
+            except OperationError:
                 continue
         goal = leader.status()
 
@@ -427,13 +440,13 @@ class Cluster:
             )
 
         try:
-            eventually(equal, "all have applied the same")
+            eventually(equal, "all members have applied the same commands")
         except AssertionError as error:
-            said = {member.id: (member.language, member.status()) for member in self.running()}
-            raise AssertionError(f"{error}: {said}") from None
+            reported = {member.id: (member.language, member.status()) for member in self.running()}
+            raise AssertionError(f"{error}: {reported}") from None
         for member in self.running():
-            kept = member.ask("commands", prefix="w")
-            assert len(kept) == len(set(kept)), f"{member.id} applied something twice"
+            kept = member.request("commands", prefix="w")
+            assert len(kept) == len(set(kept)), f"{member.id} applied a command twice"
             missing = set(self.acknowledged) - set(kept)
-            assert not missing, f"{member.id} has lost {sorted(missing)[:5]} and {len(missing)} in all"
+            assert not missing, f"{member.id} lost {len(missing)} commands, including {sorted(missing)[:5]}"
         return goal

@@ -1,9 +1,8 @@
-"""The wires between server processes on loopback, which tests can cut.
+"""Loopback relays between server processes, which let tests partition the network.
 
-Each server advertises the address of a relay here, which forwards to where the server listens.  Who
-dialled is found in the kernel's tables (Linux only), so neither side's program knows of any of this.
-A wire that is cut carries nothing and stays open, as a real one would; what was sent meanwhile
-arrives when it is mended.
+Each server advertises the address of a relay that forwards to its real port. The relay identifies the dialing
+process through /proc (Linux only), so the servers need no support for this. As in a real partition,
+connections stay open but carry no data. Data sent during the partition arrives once it heals.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ _CHUNK_BYTES = 256 * 1024
 
 
 class Links:
-    """Relays for any number of servers, on one thread.  Methods are called from other threads."""
+    """Relays for any number of servers, run on one thread. Call the methods from other threads."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="links", daemon=True)
         self._thread.start()
         self._pids: dict[str, int] = {}
-        self._groups: dict[str, int] = {}  # server -> which side it is on; all others are on side 0
+        self._groups: dict[str, int] = {}  # Server ID -> partition. Unlisted servers are in partition 0.
         self._changed = asyncio.Event()
         self._pumps: set[asyncio.Task[None]] = set()
         self._servers: list[asyncio.Server] = []
@@ -45,20 +44,20 @@ class Links:
         self._loop.close()
 
     def add(self, id: str) -> tuple[str, str]:
-        """Where the server ``id`` must listen, and the address under which the others reach it."""
+        """Create a relay for server ``id``, and return the server's bind and advertised addresses."""
         (port,) = free_ports(1)
         relay = asyncio.run_coroutine_threadsafe(self._relay(id, port), self._loop).result(20)
         return f"{LOOPBACK}:{port}", f"{LOOPBACK}:{relay}"
 
     def runs_as(self, id: str, pid: int) -> None:
-        """From now on connections of the process ``pid`` are those of the server ``id``."""
+        """Attribute the connections of process ``pid`` to server ``id``."""
         self._pids[id] = pid
 
-    def cut_off(self, *ids: str) -> None:
-        """Separate ``ids``, who still reach each other, from all others."""
+    def partition(self, *ids: str) -> None:
+        """Partition ``ids`` from all other servers. They can still reach each other."""
         self._set_groups(dict.fromkeys(ids, 1))
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         self._set_groups({})
 
     def _set_groups(self, groups: dict[str, int]) -> None:
@@ -69,7 +68,7 @@ class Links:
 
         self._loop.call_soon_threadsafe(change)
 
-    # On the loop's thread.
+    # The methods below run on the event loop thread.
 
     async def _end(self) -> None:
         for server in self._servers:
@@ -86,7 +85,7 @@ class Links:
             try:
                 await self._carry(id, port, reader, writer)
             except asyncio.CancelledError:
-                pass  # the end of all
+                pass  # The relays are shutting down.
             finally:
                 self._pumps.discard(task)
                 writer.close()
@@ -98,17 +97,17 @@ class Links:
     async def _carry(
         self, id: str, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        dialler = self._owner(writer.get_extra_info("peername")[1], writer.get_extra_info("sockname")[1])
-        await self._mended(dialler, id)
+        dialer = self._owner(writer.get_extra_info("peername")[1], writer.get_extra_info("sockname")[1])
+        await self._wait_connected(dialer, id)
         try:
             onward, outward = await asyncio.open_connection(LOOPBACK, port, limit=_CHUNK_BYTES)
         except OSError:
-            return  # nobody listens there now: the dialler sees its connection closed
+            return  # The target is down, so the dialer sees its connection closed.
         for each in (writer, outward):
             each.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         try:
             await asyncio.gather(
-                self._pump(dialler, id, reader, outward), self._pump(id, dialler, onward, writer)
+                self._pump(dialer, id, reader, outward), self._pump(id, dialer, onward, writer)
             )
         finally:
             outward.close()
@@ -122,19 +121,19 @@ class Links:
     ) -> None:
         with suppress(ConnectionError):
             while data := await reader.read(_CHUNK_BYTES):
-                await self._mended(source, target)
+                await self._wait_connected(source, target)
                 writer.write(data)
                 await writer.drain()
-        await self._mended(source, target)
+        await self._wait_connected(source, target)
         with suppress(OSError):
             writer.write_eof()
 
-    async def _mended(self, source: str | None, target: str | None) -> None:
+    async def _wait_connected(self, source: str | None, target: str | None) -> None:
         while self._groups.get(source or "", 0) != self._groups.get(target or "", 0):
             await self._changed.wait()
 
     def _owner(self, port: int, listener: int) -> str | None:
-        """Which server has the connection from ``port`` of loopback to ``listener``; None if no one does."""
+        """Return the server that owns the loopback connection from ``port`` to ``listener``, or None."""
         inode = _inode(port, listener)
         for id, pid in self._pids.items():
             with suppress(OSError):
@@ -148,7 +147,7 @@ class Links:
 def _inode(local: int, remote: int) -> str | None:
     here = struct.unpack("=I", socket.inet_aton(LOOPBACK))[0]
     ends = (f"{here:08X}:{local:04X}", f"{here:08X}:{remote:04X}")
-    # Sockets that speak IPv6 as well are listed apart, with the address mapped.
+    # Dual-stack sockets are listed in a separate table, with IPv4-mapped addresses.
     for table, before in (("tcp", ""), ("tcp6", "0000000000000000FFFF0000")):
         with suppress(OSError):
             for line in Path(f"/proc/net/{table}").read_text().splitlines()[1:]:

@@ -1,4 +1,4 @@
-"""Which tests with Go servers run where."""
+"""Markers and skip conditions for the tests that use Go servers."""
 
 import os
 import sys
@@ -13,15 +13,15 @@ MARKS = [
     pytest.mark.interop,
     pytest.mark.slow,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(sys.platform != "linux", reason="who dialled is found in Linux's tables"),
+    pytest.mark.skipif(sys.platform != "linux", reason="the relays need Linux's /proc"),
 ]
 
-AT_LENGTH = bool(os.environ.get("INTEROP_AT_LENGTH"))
+EXTENDED = bool(os.environ.get("INTEROP_EXTENDED"))
 
-at_length = pytest.mark.skipif(not AT_LENGTH, reason="only `make interop` goes to such length")
+extended = pytest.mark.skipif(not EXTENDED, reason="long test; run it with `make interop`")
 
 
 def built_or_skip(module, package, program, *command):
-    """Build a Go program; where that is impossible skip the test, or fail it if all was asked for."""
+    """Build a Go program. If the build fails, skip the test, or fail it under ``make interop``."""
     if why := build_go(module, package, program, *command):
-        (pytest.fail if AT_LENGTH else pytest.skip)(why)
+        (pytest.fail if EXTENDED else pytest.skip)(why)

@@ -1,4 +1,4 @@
-"""What a mixed cluster lives through; each step leaves all servers running and equal."""
+"""Scenario steps for mixed clusters. Most steps end by waiting for the running servers to converge."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ from collections.abc import Callable
 from typing import ParamSpec
 
 from tests.e2e.interop.clients import Writers
-from tests.e2e.interop.clusters import PATIENCE, Cluster, Member, NotDoneError, done, eventually
+from tests.e2e.interop.clusters import TIMEOUT, Cluster, Member, OperationError, done, eventually
 
 MIB = 1024 * 1024
 P = ParamSpec("P")
 
 
-def step(story: Callable[P, None]) -> Callable[P, None]:
-    """Print how long it took: pytest shows that where a test failed."""
+def step(function: Callable[P, None]) -> Callable[P, None]:
+    """Decorate a step to print its duration, which pytest shows when a test fails."""
 
-    @functools.wraps(story)
-    def told(*args: P.args, **kwargs: P.kwargs) -> None:
-        began = time.monotonic()
+    @functools.wraps(function)
+    def timed(*args: P.args, **kwargs: P.kwargs) -> None:
+        started = time.monotonic()
         try:
-            story(*args, **kwargs)
+            function(*args, **kwargs)
         finally:
             what = [value for value in (*args[1:], *kwargs.values()) if isinstance(value, str | int)]
-            print(f"{time.monotonic() - began:6.2f} s {story.__name__} {what}", flush=True)
+            print(f"{time.monotonic() - started:6.2f} s {function.__name__} {what}", flush=True)
 
-    return told
+    return timed
 
 
 @step
 def both_lead(cluster: Cluster, small: int = 200) -> None:
-    """A server of each language leads, is asked whether it does, and takes commands of every size."""
+    """Let a server of each language lead, verify its leadership and apply commands of several sizes."""
     for language in ("go", "py", "go"):
         leader = cluster.lead(cluster.of(language))
         cluster.verify(leader)
@@ -45,27 +45,27 @@ def both_lead(cluster: Cluster, small: int = 200) -> None:
 
 
 @step
-def reads_need_a_leader_that_knows_of_them(cluster: Cluster) -> None:
-    """A Python server that asks a Go leader for a read index is told so; one that leads itself knows."""
+def read_index_needs_a_python_leader(cluster: Cluster) -> None:
+    """Check that a read index request fails with a hint under a Go leader and succeeds on a Python leader."""
     python = cluster.of("py")
 
-    def is_refused() -> bool:
+    def is_rejected() -> bool:
         cluster.lead(cluster.of("go"))
         try:
-            python.ask("read_index")
-        except NotDoneError as error:
+            python.request("read_index")
+        except OperationError as error:
             return "it may be a hashicorp/raft server" in str(error)
         return False
 
-    eventually(is_refused, "a Go leader is no help")
+    eventually(is_rejected, "the read index request fails under a Go leader")
     cluster.lead(python)
     cluster.write(1)
-    eventually(lambda: done(python, "read_index"), "it leads and has committed an entry")
+    eventually(lambda: done(python, "read_index"), "the Python leader returns a read index")
 
 
 @step
 def leaders_die_under_load(cluster: Cluster) -> None:
-    """Leaders of either language die while clients write, and come back when others have gone on."""
+    """Kill a leader of each language while clients write, and restart it after the failover."""
     with Writers(cluster) as writers:
         for language in ("go", "py"):
             leader = cluster.lead(cluster.of(language))
@@ -79,63 +79,63 @@ def leaders_die_under_load(cluster: Cluster) -> None:
 
 @step
 def old_leader_returns(cluster: Cluster, language: str) -> None:
-    """A leader that is cut off takes commands that the others replace with their own."""
+    """Check that the entries of a partitioned leader are overwritten when it rejoins."""
     old = cluster.of(language)
     others = [member for member in cluster.running() if member is not old]
-    takes_alone(cluster, old, 30)
+    append_while_partitioned(cluster, old, 30)
     cluster.leader(others)
     cluster.write(10, among=others)
-    cluster.links.mend()
+    cluster.links.heal()
     cluster.write(10)
     cluster.converge()
-    assert all(member.ask("commands", prefix="x-") == [] for member in cluster.running())
+    assert all(member.request("commands", prefix="x-") == [] for member in cluster.running())
 
 
-def takes_alone(cluster: Cluster, old: Member, count: int) -> None:
-    """Cut off ``old`` while it leads, and have it take commands that nobody else will ever get."""
+def append_while_partitioned(cluster: Cluster, old: Member, count: int) -> None:
+    """Partition ``old`` while it is the leader, and have it append commands that are never replicated."""
 
-    def took() -> bool:
-        cluster.links.mend()
+    def appended() -> bool:
+        cluster.links.heal()
         cluster.lead(old)
         agreed = cluster.converge()["last_index"]
-        cluster.links.cut_off(old.id)
-        error = old.send("write", count=count, prefix="x-").exception(PATIENCE)
-        assert isinstance(error, NotDoneError)
-        # On a busy machine it may have been deposed just before.
+        cluster.links.partition(old.id)
+        error = old.send("write", count=count, prefix="x-").exception(TIMEOUT)
+        assert isinstance(error, OperationError)
+        # Under load, it may have lost leadership just before the write.
         return error.outcome == "unknown" and old.status()["last_index"] >= agreed + count
 
-    eventually(took, f"{old.id} takes commands alone")
+    eventually(appended, f"{old.id} appends entries while partitioned")
 
 
 @step
-def cut_off_follower_disturbs_nobody(cluster: Cluster, follower: Member, leader: Member) -> None:
-    """Who was cut off and stood for election in vain raised no term, and deposes nobody: pre-votes."""
+def partitioned_follower_does_not_disrupt(cluster: Cluster, follower: Member, leader: Member) -> None:
+    """Check that pre-vote keeps a partitioned follower from raising its term and disrupting the leader."""
 
     def undisturbed() -> bool:
         cluster.lead(leader)
         term = cluster.converge()["term"]
-        cluster.links.cut_off(follower.id)
-        eventually(lambda: follower.status()["state"] == "Candidate", f"{follower.id} stands")
+        cluster.links.partition(follower.id)
+        eventually(lambda: follower.status()["state"] == "Candidate", f"{follower.id} campaigns")
         assert follower.status()["term"] == term
-        cluster.links.mend()
+        cluster.links.heal()
         cluster.write(5)
         now = cluster.converge()
         return (now["term"], now["leader"]) == (term, leader.id)
 
-    # A busy machine may depose a leader, too, but not time and again.
+    # Machine load can also cause an election, but not on every attempt.
     assert any(undisturbed() for _ in range(5))
 
 
 @step
 def snapshot_is_sent(cluster: Cluster, leader: Member, follower: Member) -> None:
-    """Who was away gets a snapshot of more than any message can carry."""
+    """Check that a lagging follower receives a snapshot that is larger than the maximum message size."""
     cluster.lead(leader)
     cluster.converge()
     cluster.stop(follower.id)
-    for _ in range(4):  # more than a Python leader keeps in memory
+    for _ in range(4):  # More data than a Python leader caches in memory.
         cluster.apply(3 * MIB - 1024)
     cluster.write(20)
-    covered = forget_old_entries(leader, cluster.running())
+    covered = compact_logs(leader, cluster.running())
     cluster.start(follower.id)
     cluster.write(5)
     cluster.converge()
@@ -143,13 +143,13 @@ def snapshot_is_sent(cluster: Cluster, leader: Member, follower: Member) -> None
 
 
 @step
-def state_comes_from_outside(cluster: Cluster, leader: Member, commands: list[bytes]) -> None:
-    """``leader`` replaces everybody's state, and with it what was acknowledged before."""
+def user_restore(cluster: Cluster, leader: Member, commands: list[bytes]) -> None:
+    """Run a user restore on ``leader``, which replaces the state and all earlier acknowledged commands."""
     state = b"".join(len(each).to_bytes(4, "big") + each for each in commands)
 
     def restored() -> bool:
         cluster.lead(leader)
-        cluster.write(1)  # a new leader restores nothing before
+        cluster.write(1)  # A new leader must commit an entry before it can restore.
         return done(leader, "restore", state=base64.b64encode(state).decode())
 
     eventually(restored, f"{leader.id} restores")
@@ -157,34 +157,36 @@ def state_comes_from_outside(cluster: Cluster, leader: Member, commands: list[by
     cluster.write(5)
     cluster.converge()
     for member in cluster.running():
-        assert member.ask("commands", prefix="w")[: len(commands)] == cluster.acknowledged[: len(commands)]
+        assert (
+            member.request("commands", prefix="w")[: len(commands)] == cluster.acknowledged[: len(commands)]
+        )
 
 
 @step
-def followers_restart_while_nobody_writes(cluster: Cluster, leader: Member) -> None:
-    """They hear without any new entry that what they hold is committed."""
+def followers_restart_while_idle(cluster: Cluster, leader: Member) -> None:
+    """Check that restarted followers learn the commit index without any new entries."""
     cluster.lead(leader)
     goal = cluster.converge()["digest"]
     for follower in cluster.running():
         if follower is not leader:
             cluster.restart(follower.id)
-            eventually(lambda one=follower: one.status()["digest"] == goal, f"{follower.id} has applied all")
+            eventually(lambda one=follower: one.status()["digest"] == goal, f"{follower.id} has caught up")
 
 
-def forget_old_entries(leader: Member, members: list[Member]) -> int:
-    """Have ``members`` take snapshots; return what all of them cover."""
+def compact_logs(leader: Member, members: list[Member]) -> int:
+    """Have ``members`` take snapshots, and return an index that all the snapshots cover."""
     goal = int(leader.status()["commit_index"])
     for member in members:
         eventually(
-            lambda member=member: member.status()["commit_index"] >= goal, "all know what is committed"
+            lambda member=member: member.status()["commit_index"] >= goal, "the member has the commit index"
         )
-        member.ask("snapshot")
+        member.request("snapshot")
     return goal
 
 
 @step
 def follower_is_far_behind(cluster: Cluster, leader: Member, follower: Member, entries: int) -> None:
-    """Who was away gets many entries, none of them from a snapshot."""
+    """Check that a follower catches up on many entries without a snapshot."""
     cluster.lead(leader)
     cluster.kill(follower.id)
     cluster.write(entries)
@@ -194,8 +196,8 @@ def follower_is_far_behind(cluster: Cluster, leader: Member, follower: Member, e
 
 
 @step
-def frozen_leader_wakes_up(cluster: Cluster, language: str) -> None:
-    """A leader stands still for so long that the others elect another one, and then goes on."""
+def paused_leader_resumes(cluster: Cluster, language: str) -> None:
+    """Pause the leader until the others have elected a new one, and then resume it."""
     old = cluster.lead(cluster.of(language))
     cluster.pause(old.id)
     others = [member for member in cluster.running() if member is not old]
@@ -207,30 +209,30 @@ def frozen_leader_wakes_up(cluster: Cluster, language: str) -> None:
 
 @step
 def snapshot_contradicts_the_log(cluster: Cluster, old: Member, new: Member) -> None:
-    """Let ``old`` have a long log of its own, and need a snapshot of ``new``'s that ends inside it.
+    """Give ``old`` a long diverged log, and make it need a snapshot from ``new`` that ends within that log.
 
-    Needs servers that keep no entries behind a snapshot.
+    The servers must be configured with ``trailing_logs=0``.
     """
     others = [member for member in cluster.running() if member is not old]
-    takes_alone(cluster, old, 100)
+    append_while_partitioned(cluster, old, 100)
     cluster.lead(new, among=others)
     cluster.write(30, among=others)
-    goal = forget_old_entries(new, others)
+    goal = compact_logs(new, others)
     for member in others:
-        if member.language == "py":  # which has the latest entries in memory, too
+        if member.language == "py":  # Restart to drop its in-memory cache of recent entries.
             cluster.kill(member.id)
             cluster.start(member.id)
     cluster.lead(new, among=others)
     assert old.status()["last_index"] > goal
-    cluster.links.mend()
+    cluster.links.heal()
     cluster.write(5, among=others)
 
 
 @step
 def members_change(cluster: Cluster, leader: Member, language: str) -> None:
-    """A new server comes as a non-voter, becomes a voter, is demoted and removed again."""
+    """Add a new server as a non-voter, and then promote, demote and remove it."""
     cluster.lead(leader)
-    new = cluster.enrol(language)
+    new = cluster.create_member(language)
     cluster.start(new.id)
     cluster.change("add_nonvoter", new, by=leader)
     cluster.write(5)

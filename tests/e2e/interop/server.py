@@ -1,9 +1,8 @@
-"""A pyraft server as a process of its own, with the same orders as the Go one (go/server/main.go).
+"""A pyraft server process with the same control protocol as the Go server (go/server/main.go).
 
-    python -m tests.e2e.interop.server SETTINGS
-
-SETTINGS is JSON (``Settings``).  Orders come on standard input, one JSON object a line, and are
-answered on standard output in whatever order they are done.  Ends when its standard input does.
+Run it as ``python -m tests.e2e.interop.server SETTINGS``, where SETTINGS is a JSON object. Requests arrive on
+standard input, one JSON object per line. Responses are written to standard output in order of completion. The
+process exits when standard input is closed.
 """
 
 from __future__ import annotations
@@ -36,14 +35,15 @@ from pyraft import (
 from pyraft.snapshots import SnapshotMeta
 from pyraft.transport import GrpcTransport, TcpTransport, Transport
 
-PATIENCE = 20.0
-"""Seconds that something may wait for room in a queue; the tests have their own for the rest."""
+TIMEOUT = 20.0
+"""Seconds that an operation may wait to be enqueued. The tests apply their own overall timeouts."""
 
 
 class Chain(FSM):
-    """Keeps every command with its extensions in order, and a digest over all of them: ``chain`` of go/server/fsm.go.
+    """A state machine that stores every command with its extensions, and a running digest of them.
 
-    A snapshot holds each behind its length in four bytes, big-endian.
+    It mirrors ``chain`` in go/server/fsm.go. In a snapshot, each command is prefixed with its length as a
+    4-byte big-endian integer.
     """
 
     def __init__(self) -> None:
@@ -79,8 +79,8 @@ class Chain(FSM):
             return [each for each in self._commands if each.startswith(prefix)]
 
 
-class Orders:
-    """What the tests may ask of this server; each method blocks until it is done."""
+class Operations:
+    """The operations that tests can request. Each method blocks until the operation completes."""
 
     def __init__(self, raft: Raft, chain: Chain) -> None:
         self._raft = raft
@@ -109,29 +109,29 @@ class Orders:
         }
 
     def apply(self, size: int, prefix: str = "", extensions: str = "") -> dict[str, int]:
-        """Have one command of ``size`` bytes applied, which begins with ``prefix`` as far as that fits."""
+        """Apply one command that consists of ``prefix``, truncated or padded to ``size`` bytes."""
         command = prefix.encode()[:size].ljust(size, b"\0")
-        future = self._raft.apply_log(Log(data=command, extensions=extensions.encode()), PATIENCE)
+        future = self._raft.apply_log(Log(data=command, extensions=extensions.encode()), TIMEOUT)
         response = future.result()
         return {"index": future.index, "response": response}
 
     def write(self, count: int, prefix: str) -> int:
-        """Have the commands prefix0, prefix1, … applied without waiting in between; how many were."""
-        futures = [self._raft.apply(b"%s%d" % (prefix.encode(), i), PATIENCE) for i in range(count)]
+        """Submit the commands prefix0, prefix1, … without waiting in between, and return how many succeeded."""
+        futures = [self._raft.apply(b"%s%d" % (prefix.encode(), i), TIMEOUT) for i in range(count)]
         errors = [error for future in futures if (error := future.exception())]
         if len(errors) == count and errors:
             raise errors[-1]
         return count - len(errors)
 
     def barrier(self) -> None:
-        self._raft.barrier(PATIENCE).result()
+        self._raft.barrier(TIMEOUT).result()
 
     def verify(self) -> None:
         self._raft.verify_leader().result()
 
     def read_index(self) -> int:
-        """Of the Python server alone: from which index on a read is linearizable."""
-        return self._raft.read_index(PATIENCE).result()
+        """Return the index at which a read is linearizable. The Go server lacks this operation."""
+        return self._raft.read_index(TIMEOUT).result()
 
     def snapshot(self) -> int:
         future = self._raft.snapshot()
@@ -139,22 +139,22 @@ class Orders:
         return future.meta.index
 
     def restore(self, state: str) -> None:
-        """Replace the state of the whole cluster by one from outside, as ``Chain`` writes it, in base64."""
+        """Replace the cluster's state with ``state``, a base64-encoded ``Chain`` snapshot."""
         data = base64.b64decode(state)
         meta = SnapshotMeta("", 1, 1, Configuration(), 0, len(data))
-        self._raft.restore(meta, io.BytesIO(data), PATIENCE).result()
+        self._raft.restore(meta, io.BytesIO(data), TIMEOUT).result()
 
     def add_voter(self, id: str, address: str) -> int:
-        return _index(self._raft.add_voter(id, address, timeout=PATIENCE))
+        return _index(self._raft.add_voter(id, address, timeout=TIMEOUT))
 
     def add_nonvoter(self, id: str, address: str) -> int:
-        return _index(self._raft.add_nonvoter(id, address, timeout=PATIENCE))
+        return _index(self._raft.add_nonvoter(id, address, timeout=TIMEOUT))
 
     def demote(self, id: str) -> int:
-        return _index(self._raft.demote_voter(id, timeout=PATIENCE))
+        return _index(self._raft.demote_voter(id, timeout=TIMEOUT))
 
     def remove(self, id: str) -> int:
-        return _index(self._raft.remove_server(id, timeout=PATIENCE))
+        return _index(self._raft.remove_server(id, timeout=TIMEOUT))
 
     def transfer(self, id: str = "", address: str = "") -> None:
         self._raft.leadership_transfer(id or None, address or None).result()
@@ -172,7 +172,7 @@ def _index(future: Any) -> int:
 
 
 def outcome(error: Exception) -> str:
-    """What an error means for a command: "refused" is in nobody's log, "unknown" may be applied yet."""
+    """Classify an error: a "refused" command is in no log, and an "unknown" one may still be applied."""
     if isinstance(error, NotAppliedError):
         return "refused"
     if isinstance(error, OutcomeUnknownError | RaftShutdownError):
@@ -180,19 +180,21 @@ def outcome(error: Exception) -> str:
     return "other"
 
 
-def obey(orders: Orders, order: dict[str, Any], say: Callable[[dict[str, Any]], None]) -> None:
+def handle_request(
+    operations: Operations, request: dict[str, Any], respond: Callable[[dict[str, Any]], None]
+) -> None:
     try:
-        result = getattr(orders, order["do"])(**order["with"])
-        say({"n": order["n"], "ok": result})
+        result = getattr(operations, request["do"])(**request["with"])
+        respond({"n": request["n"], "ok": result})
     except RaftError as error:
-        say({"n": order["n"], "error": str(error), "outcome": outcome(error)})
+        respond({"n": request["n"], "error": str(error), "outcome": outcome(error)})
     except Exception as error:
-        logging.exception("order %s", order["do"])
-        say({"n": order["n"], "error": repr(error), "outcome": "other"})
+        logging.exception("failed to run %s", request["do"])
+        respond({"n": request["n"], "error": repr(error), "outcome": "other"})
 
 
 def open_server(settings: dict[str, Any], chain: Chain) -> Raft:
-    """A server as Go's settings say (go/server/server.go)."""
+    """Open a server with settings in the format of go/server/server.go."""
     timeout = settings["timeout"]
     transport: Transport
     if settings["transport"] == "tcp":
@@ -222,19 +224,21 @@ def main() -> None:
     logging.basicConfig(level=logging.DEBUG, format="%(asctime)s %(levelname)s %(name)s %(message)s")
     settings = json.loads(sys.argv[1])
     chain = Chain()
-    speaking = threading.Lock()
+    output_lock = threading.Lock()
 
-    def say(answer: dict[str, Any]) -> None:
-        with speaking:
-            print(json.dumps(answer), flush=True)
+    def respond(response: dict[str, Any]) -> None:
+        with output_lock:
+            print(json.dumps(response), flush=True)
 
     raft = open_server(settings, chain)
     raft.start()
-    orders = Orders(raft, chain)
-    say({"n": 0, "ok": "ready"})
+    operations = Operations(raft, chain)
+    respond({"n": 0, "ok": "ready"})
     for line in sys.stdin:
-        threading.Thread(target=obey, args=(orders, json.loads(line), say), daemon=True).start()
-    os._exit(0)  # as abruptly as the Go server; who wants it otherwise sends "shutdown"
+        threading.Thread(
+            target=handle_request, args=(operations, json.loads(line), respond), daemon=True
+        ).start()
+    os._exit(0)  # Exit abruptly like the Go server. Send "shutdown" for a graceful stop.
 
 
 if __name__ == "__main__":

@@ -1,21 +1,21 @@
-"""Clusters of Go and Python servers live through what clusters live through."""
+"""Tests for elections, failures, membership changes and snapshots in mixed Go and Python clusters."""
 
 import shutil
 
 import pytest
 
 from tests.e2e.interop.clusters import Cluster, eventually
-from tests.e2e.interop.markers import MARKS, TRANSPORTS, at_length
+from tests.e2e.interop.markers import MARKS, TRANSPORTS, extended
 from tests.e2e.interop.scenarios import (
     MIB,
     both_lead,
-    cut_off_follower_disturbs_nobody,
     follower_is_far_behind,
-    frozen_leader_wakes_up,
     leaders_die_under_load,
     members_change,
     old_leader_returns,
-    reads_need_a_leader_that_knows_of_them,
+    partitioned_follower_does_not_disrupt,
+    paused_leader_resumes,
+    read_index_needs_a_python_leader,
     snapshot_contradicts_the_log,
     snapshot_is_sent,
 )
@@ -30,22 +30,22 @@ MIXED_FIVE = ("go", "py", "go", "py", "go")
     [
         ("tcp", ("py", "go", "go")),
         ("grpc", ("py", "py", "go")),
-        pytest.param("tcp", ("py", "py", "go"), marks=at_length),
-        pytest.param("grpc", ("py", "go", "go"), marks=at_length),
-        pytest.param("tcp", MIXED_FIVE, marks=at_length),
-        pytest.param("grpc", MIXED_FIVE, marks=at_length),
+        pytest.param("tcp", ("py", "py", "go"), marks=extended),
+        pytest.param("grpc", ("py", "go", "go"), marks=extended),
+        pytest.param("tcp", MIXED_FIVE, marks=extended),
+        pytest.param("grpc", MIXED_FIVE, marks=extended),
     ],
     ids=lambda value: value if isinstance(value, str) else "-".join(value),
 )
-def test_life_of_a_mixed_cluster(go_server, tmp_path, transport, languages):
+def test_mixed_cluster_survives_failures_and_membership_changes(go_server, tmp_path, transport, languages):
     with Cluster(tmp_path, languages, transport, go_server) as cluster:
-        begin(cluster)
+        start_cluster(cluster)
         go, python = cluster.of("go"), cluster.of("py")
 
         both_lead(cluster)
-        reads_need_a_leader_that_knows_of_them(cluster)
-        cut_off_follower_disturbs_nobody(cluster, follower=python, leader=go)
-        cut_off_follower_disturbs_nobody(cluster, follower=go, leader=python)
+        read_index_needs_a_python_leader(cluster)
+        partitioned_follower_does_not_disrupt(cluster, follower=python, leader=go)
+        partitioned_follower_does_not_disrupt(cluster, follower=go, leader=python)
         for language in ("go", "py"):
             old_leader_returns(cluster, language)
         leaders_die_under_load(cluster)
@@ -55,8 +55,8 @@ def test_life_of_a_mixed_cluster(go_server, tmp_path, transport, languages):
         snapshot_is_sent(cluster, leader=python, follower=go)
 
 
-def begin(cluster):
-    """Start and bootstrap: by one server, or by all at once as ``Raft.open(bootstrap=...)`` does."""
+def start_cluster(cluster):
+    """Start the cluster and bootstrap it from one server, or from all as ``Raft.open(bootstrap=...)`` does."""
     go = [member for member in cluster.members.values() if member.language == "go"]
     python = [member for member in cluster.members.values() if member.language == "py"]
     if len(python) == 1:
@@ -70,22 +70,20 @@ def begin(cluster):
             member.settings["members"] = {id: each.address for id, each in cluster.members.items()}
         cluster.start()
         cluster.bootstrap(*go)
-        # A Go server cannot say how much it holds.  If it has been in an election already, a Python
-        # server votes only after the next one: its disk might have been wiped.
+        # A Go server cannot report its last index during discovery. If it has already taken part in an
+        # election, a Python server votes only after the next one, because its own disk might have been wiped.
         for member in python:
-            eventually(
-                lambda member=member: member.status()["members"], f"{member.id} has heard of the cluster"
-            )
+            eventually(lambda member=member: member.status()["members"], f"{member.id} has a configuration")
         cluster.lead(go[0])
         cluster.lead(go[1])
         cluster.write(1)
     cluster.leader()
 
 
-@at_length
+@extended
 @TRANSPORTS
-def test_many_entries(go_server, tmp_path, transport):
-    # Patient, because several processes are busy with that much for seconds.
+def test_follower_catches_up_on_many_entries(go_server, tmp_path, transport):
+    # Use a long timeout, because this load keeps several processes busy for seconds.
     with Cluster(tmp_path, ("py", "go", "go", "py"), transport, go_server, timeout=3.0) as cluster:
         cluster.start()
         cluster.bootstrap(cluster.of("go"))
@@ -97,10 +95,10 @@ def test_many_entries(go_server, tmp_path, transport):
         follower_is_far_behind(cluster, leader=python, follower=go, entries=100_000)
 
 
-@at_length
+@extended
 @TRANSPORTS
-def test_largest_message_of_a_go_leader(go_server, tmp_path, transport):
-    """64 entries of 1 MiB, twice what is advised, in one message: Go counts entries, not bytes."""
+def test_python_follower_accepts_the_largest_message_of_a_go_leader(go_server, tmp_path, transport):
+    """Go limits batches by entry count, so one message carries 64 entries of 1 MiB, twice the advised size."""
     settings = {"max_append_entries": 64, "timeout": 3.0}
     with Cluster(tmp_path, ("go", "py", "py"), transport, go_server, **settings) as cluster:
         cluster.start()
@@ -112,16 +110,16 @@ def test_largest_message_of_a_go_leader(go_server, tmp_path, transport):
             cluster.apply(MIB)
         cluster.start(python.id)
         goal = go.status()["commit_index"]
-        eventually(lambda: python.status()["commit_index"] >= goal, "it has caught up")
+        eventually(lambda: python.status()["commit_index"] >= goal, "the follower has caught up")
         cluster.converge()
 
 
-@at_length
+@extended
 @TRANSPORTS
 @pytest.mark.parametrize(
     "settings",
     [
-        {"max_append_entries": 64},  # Go's own number: the rest of a burst waits for the next tick
+        {"max_append_entries": 64},  # Go's default. The rest of a burst waits for the next tick.
         {"pipeline": False},
         {"pre_vote": False},
         {"store": "wal"},
@@ -129,7 +127,7 @@ def test_largest_message_of_a_go_leader(go_server, tmp_path, transport):
     ],
     ids=str,
 )
-def test_go_with_other_settings(go_server, tmp_path, transport, settings):
+def test_mixed_cluster_works_with_other_go_settings(go_server, tmp_path, transport, settings):
     with Cluster(tmp_path, ("py", "go", "go"), transport, go_server) as cluster:
         for member in cluster.members.values():
             if member.language == "go":
@@ -139,17 +137,17 @@ def test_go_with_other_settings(go_server, tmp_path, transport, settings):
         both_lead(cluster, small=3000)
         for language in ("go", "py"):
             old_leader_returns(cluster, language)
-            frozen_leader_wakes_up(cluster, language)
-        # raft-wal v0.4.0 does not open again what it has cut: "sealed segment has no index block".
+            paused_leader_resumes(cluster, language)
+        # raft-wal v0.4.0 cannot reopen a truncated log: "sealed segment has no index block".
         if settings.get("store") != "wal":
             snapshot_is_sent(cluster, leader=cluster.of("py"), follower=cluster.of("go"))
             leaders_die_under_load(cluster)
 
 
-@at_length
+@extended
 @TRANSPORTS
 @pytest.mark.parametrize("new", ["go", "py"])
-def test_a_snapshot_replaces_what_contradicts_it_in_python(go_server, tmp_path, transport, new):
+def test_python_follower_discards_entries_that_conflict_with_a_snapshot(go_server, tmp_path, transport, new):
     with Cluster(tmp_path, ("py", new, "py"), transport, go_server, trailing_logs=0) as cluster:
         cluster.start()
         old = cluster.members["n1"]
@@ -157,15 +155,15 @@ def test_a_snapshot_replaces_what_contradicts_it_in_python(go_server, tmp_path, 
         snapshot_contradicts_the_log(cluster, old, cluster.members["n2"])
         cluster.converge()
         assert old.status()["snapshot_index"] > 0
-        assert old.ask("commands", prefix="x-") == []
+        assert old.request("commands", prefix="x-") == []
 
 
-@pytest.mark.parametrize("transport", ["tcp", pytest.param("grpc", marks=at_length)])
-def test_a_go_server_that_cannot_use_its_snapshot_hurts_nobody_else(go_server, tmp_path, transport):
-    """A Go server keeps entries that its snapshot contradicts, and refuses what follows, for ever.
+@pytest.mark.parametrize("transport", ["tcp", pytest.param("grpc", marks=extended)])
+def test_go_follower_stuck_after_a_snapshot_does_not_affect_the_others(go_server, tmp_path, transport):
+    """A Go server keeps entries that conflict with its snapshot, and then rejects all later entries.
 
-    The others go on.  It must be taken out, emptied and taken in again: what stays in its log
-    could otherwise reach others once it leads.
+    The other servers continue. The Go server must be removed, wiped and added again; otherwise it could
+    replicate the stale entries if it became the leader.
     """
     with Cluster(tmp_path, ("go", "py", "py"), transport, go_server, trailing_logs=0) as cluster:
         cluster.start()
@@ -174,7 +172,7 @@ def test_a_go_server_that_cannot_use_its_snapshot_hurts_nobody_else(go_server, t
         snapshot_contradicts_the_log(cluster, old, leader)
         others = [leader, cluster.members["n3"]]
         cluster.write(100, among=others)
-        eventually(lambda: old.status()["snapshot_index"] > 0, "the snapshot is there")
+        eventually(lambda: old.status()["snapshot_index"] > 0, "the snapshot is installed")
         cluster.write(100, among=others)
 
         cluster.change("remove", old, among=others)

@@ -1,12 +1,12 @@
-"""What other servers should not be, or hold: of another cluster, without an address, damaged."""
+"""Tests for mixed clusters with foreign peers, invalid addresses and corrupt snapshots."""
 
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.interop.clusters import Cluster, Member, eventually
-from tests.e2e.interop.markers import MARKS, TRANSPORTS, at_length
-from tests.e2e.interop.scenarios import MIB, forget_old_entries
+from tests.e2e.interop.markers import MARKS, TRANSPORTS, extended
+from tests.e2e.interop.scenarios import MIB, compact_logs
 
 pytestmark = MARKS
 
@@ -14,9 +14,7 @@ REFUSAL = "two clusters use the address"
 
 
 @TRANSPORTS
-def test_a_go_cluster_that_was_given_our_address_neither_deposes_nor_changes_ours(
-    go_server, tmp_path, transport
-):
+def test_foreign_go_cluster_cannot_disrupt_a_cluster_whose_addresses_it_uses(go_server, tmp_path, transport):
     ours = Cluster(tmp_path / "ours", ("py", "go", "py"), transport, go_server)
     theirs = Cluster(tmp_path / "theirs", ("go",), transport, go_server, ids="foreign")
     with ours, theirs:
@@ -24,7 +22,7 @@ def test_a_go_cluster_that_was_given_our_address_neither_deposes_nor_changes_our
             cluster.start()
             cluster.bootstrap(*cluster.members.values())
             cluster.write(20)
-        for _ in range(8):  # a later term than any of ours
+        for _ in range(8):  # Raise the foreign cluster's term above the local one.
             theirs.kill("foreign1")
             theirs.start("foreign1")
             theirs.write(1)
@@ -34,8 +32,10 @@ def test_a_go_cluster_that_was_given_our_address_neither_deposes_nor_changes_our
         assert theirs.leader().status()["term"] > before["term"] + 3
 
         for number, victim in enumerate((follower, leader)):
-            theirs.leader().ask("add_nonvoter", id=f"foreign{number + 2}", address=victim.address)
-            eventually(lambda victim=victim: REFUSAL in victim.process.last_words(), "it is refused")
+            theirs.leader().request("add_nonvoter", id=f"foreign{number + 2}", address=victim.address)
+            eventually(
+                lambda victim=victim: REFUSAL in victim.process.log_tail(), "the foreign leader is rejected"
+            )
 
         def undisturbed():
             ours.lead(leader)
@@ -44,19 +44,20 @@ def test_a_go_cluster_that_was_given_our_address_neither_deposes_nor_changes_our
             now = ours.converge()
             return (now["term"], now["leader"]) == (first["term"], leader.id)
 
-        # A busy machine may depose a leader, too, but not time and again.
+        # Machine load can also cause an election, but not on every attempt.
         assert any(undisturbed() for _ in range(5))
         theirs.write(5)
 
 
 @TRANSPORTS
-def test_an_address_that_nobody_can_parse_harms_nobody(go_server, tmp_path, transport):
+def test_member_with_an_invalid_address_does_not_affect_the_cluster(go_server, tmp_path, transport):
     with Cluster(tmp_path, ("py", "go", "go"), transport, go_server) as cluster:
         cluster.start()
         cluster.bootstrap(cluster.of("go"))
         for number, address in enumerate(("no address at all", "[::1", "127.0.0.1:no-port")):
             nowhere = Member(f"nowhere{number}", "py", {"advertise": address})
-            cluster.change("add_nonvoter", nowhere, by=cluster.of("go"))  # ours would refuse it
+            # A Python leader would reject the address.
+            cluster.change("add_nonvoter", nowhere, by=cluster.of("go"))
             for language in ("go", "py"):
                 cluster.lead(cluster.of(language))
                 cluster.write(10)
@@ -71,11 +72,11 @@ def test_an_address_that_nobody_can_parse_harms_nobody(go_server, tmp_path, tran
     [
         ("tcp", "py", "checksum"),
         ("grpc", "go", "CRC"),
-        pytest.param("grpc", "py", "checksum", marks=at_length),
-        pytest.param("tcp", "go", "CRC", marks=at_length),
+        pytest.param("grpc", "py", "checksum", marks=extended),
+        pytest.param("tcp", "go", "CRC", marks=extended),
     ],
 )
-def test_a_damaged_snapshot_is_not_sent_and_the_cluster_goes_on(
+def test_corrupt_snapshot_is_not_sent_and_the_cluster_continues(
     go_server, tmp_path, transport, language, complaint
 ):
     other = "go" if language == "py" else "py"
@@ -86,21 +87,23 @@ def test_a_damaged_snapshot_is_not_sent_and_the_cluster_goes_on(
         cluster.lead(leader)
         cluster.converge()
         cluster.stop(away.id)
-        for _ in range(4):  # more than a Python leader keeps in memory
+        for _ in range(4):  # More data than a Python leader caches in memory.
             cluster.apply(3 * MIB - 1024)
         cluster.write(20)
-        forget_old_entries(leader, cluster.running())
-        damage_snapshots(Path(leader.settings["path"]))
+        compact_logs(leader, cluster.running())
+        corrupt_snapshots(Path(leader.settings["path"]))
 
         cluster.start(away.id)
-        eventually(lambda: complaint in leader.process.log.read_text(errors="replace"), "the damage is found")
+        eventually(
+            lambda: complaint in leader.process.log.read_text(errors="replace"), "the corruption is detected"
+        )
         cluster.write(20)
-        if language == "go":  # Python's leader takes a new one by itself
-            leader.ask("snapshot")
+        if language == "go":  # A Python leader takes a new snapshot automatically.
+            leader.request("snapshot")
         cluster.converge()
 
 
-def damage_snapshots(folder):
+def corrupt_snapshots(folder):
     """Flip a bit in the middle of every snapshot's state."""
     states = list(folder.glob("**/state.bin"))
     assert states

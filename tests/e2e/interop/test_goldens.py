@@ -1,4 +1,4 @@
-"""Go reads what we write, field by field, and the golden files are what Go writes today."""
+"""Check that Go decodes pyraft's messages correctly, and that the golden files match Go's encoding."""
 
 import os
 import subprocess
@@ -27,7 +27,7 @@ def written_for_grpc():
     return lines
 
 
-def test_go_reads_what_we_write_and_the_golden_files_are_gos(tmp_path):
+def test_go_decodes_python_messages_and_golden_files_are_current(tmp_path):
     program = tmp_path / "goldens.test"
     built_or_skip("goldens", ".", program, "test", "-c")
     environment = dict(os.environ)

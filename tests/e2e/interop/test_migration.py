@@ -1,16 +1,16 @@
-"""A cluster moves from Go to Python and back, one server at a time, while clients write."""
+"""Migrate a cluster from Go to Python and back, one server at a time, while clients write."""
 
 import pytest
 
 from tests.e2e.interop.clients import Writers
 from tests.e2e.interop.clusters import Cluster, Member, eventually
-from tests.e2e.interop.markers import MARKS, at_length
+from tests.e2e.interop.markers import MARKS, extended
 
 pytestmark = MARKS
 
 
 def retire(cluster: Cluster, old: Member) -> None:
-    """Take a server out of the cluster: first the leadership, then the membership, then the process."""
+    """Transfer leadership away from a server, remove it from the cluster, and stop it."""
     others = [member for member in cluster.running() if member is not old]
     if cluster.leader() is old:
         cluster.lead(others[-1])
@@ -19,7 +19,7 @@ def retire(cluster: Cluster, old: Member) -> None:
 
 
 def admit(cluster: Cluster, new: Member) -> None:
-    """Take a server with an empty directory in, first without a vote."""
+    """Add an empty server as a non-voter, and promote it once it has caught up."""
     cluster.start(new.id)
     cluster.change("add_nonvoter", new)
     caught_up = cluster.leader().status()["commit_index"]
@@ -27,21 +27,21 @@ def admit(cluster: Cluster, new: Member) -> None:
     cluster.change("add_voter", new)
 
 
-@pytest.mark.parametrize("transport", ["grpc", pytest.param("tcp", marks=at_length)])
-def test_from_go_to_python_and_back(go_server, tmp_path, transport):
+@pytest.mark.parametrize("transport", ["grpc", pytest.param("tcp", marks=extended)])
+def test_rolling_migration_from_go_to_python_and_back(go_server, tmp_path, transport):
     with Cluster(tmp_path, ("go", "go", "go"), transport, go_server) as cluster:
         cluster.start()
         cluster.bootstrap(cluster.members["n1"])
         cluster.leader()
         with Writers(cluster) as writers:
             writers.wait_for_more()
-            # Under a new name and address, so that there are never less than three.
+            # Use new IDs and addresses, so that there are never fewer than three voters.
             for old in list(cluster.members.values()):
-                admit(cluster, cluster.enrol("py"))
+                admit(cluster, cluster.create_member("py"))
                 retire(cluster, old)
                 writers.wait_for_more()
             assert {member.language for member in cluster.running()} == {"py"}
-            # Under the same name and address, with an empty directory: two are left meanwhile.
+            # Reuse each ID and address with an empty directory, which temporarily leaves two voters.
             for member in cluster.running():
                 retire(cluster, member)
                 member.language = "go"

@@ -1,11 +1,11 @@
-"""Members on the last hashicorp/raft that knows no pre-votes: a cluster with them elects, whoever has to stand."""
+"""Tests for elections with members that run the last hashicorp/raft release without pre-vote."""
 
 import pytest
 
 from tests.e2e.interop.clusters import Cluster
-from tests.e2e.interop.markers import MARKS, TRANSPORTS, at_length, built_or_skip
+from tests.e2e.interop.markers import MARKS, TRANSPORTS, built_or_skip, extended
 
-pytestmark = [*MARKS, at_length]
+pytestmark = [*MARKS, extended]
 
 
 @pytest.fixture(scope="module")
@@ -25,12 +25,12 @@ def test_a_python_server_is_elected_by_older_go_servers(older_go_server, tmp_pat
         cluster.write(5)
         other = next(member for member in cluster.members.values() if member not in (python, go))
 
-        cluster.kill(go.id)  # two are left, and each needs the other's vote
+        cluster.kill(go.id)  # Two servers remain, and each needs the other's vote.
         cluster.lead(python, among=[python, other])
         cluster.write(5)
         cluster.kill(other.id)
         cluster.start(go.id)
-        cluster.write(5)  # either may lead now
+        cluster.write(5)  # Either server may be the leader now.
         cluster.start(other.id)
 
         cluster.converge()

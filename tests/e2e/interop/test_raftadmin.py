@@ -1,4 +1,4 @@
-"""The raftadmin command of the Go world drives our servers."""
+"""Tests that the Go raftadmin CLI can administer pyraft servers."""
 
 import re
 import subprocess
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
 
 @pytest.fixture(scope="module")
 def raftadmin(tmp_path_factory):
-    """Runs the command: raftadmin(address, command, arguments...) returns its last response."""
+    """Return a function ``raftadmin(address, command, *arguments)`` that returns the CLI's last response."""
     program = tmp_path_factory.mktemp("go") / "raftadmin"
     built_or_skip("raftadmin", "github.com/Jille/raftadmin/cmd/raftadmin", program)
 
@@ -30,7 +30,7 @@ def raftadmin(tmp_path_factory):
             timeout=120,
         )
         assert done.returncode == 0, done.stderr
-        # Its text has one or two spaces after a colon, as it likes.
+        # The output has either one or two spaces after a colon.
         return re.sub(r":\s+", ":", done.stderr.rpartition("Response:")[2]).strip()
 
     return run
@@ -38,7 +38,7 @@ def raftadmin(tmp_path_factory):
 
 @pytest.fixture
 def cluster():
-    """n1 leads a cluster of itself; n2 and n3 belong to none."""
+    """Start n1 as the leader of a single-node cluster, and n2 and n3 without a configuration."""
     servers = {}
     for id in ("n1", "n2", "n3"):
         transport = GrpcTransport("127.0.0.1:0", admin=True)
@@ -64,7 +64,7 @@ def cluster():
             raft.shutdown().result()
 
 
-def test_the_go_command_drives_a_cluster(raftadmin, cluster):
+def test_raftadmin_administers_a_python_cluster(raftadmin, cluster):
     (n1, a1), (_, a2), (n3, a3) = cluster.values()
 
     assert raftadmin(a1, "state") == "state:LEADER"
@@ -75,7 +75,7 @@ def test_the_go_command_drives_a_cluster(raftadmin, cluster):
 
     assert raftadmin(a1, "add_voter", "n2", a2, 0).startswith("index:")
     assert raftadmin(a1, "add_nonvoter", "n3", a3, n1.get_configuration().index).startswith("index:")
-    assert "error:" in raftadmin(a1, "remove_server", "n3", 1)  # another configuration is in force
+    assert "error:" in raftadmin(a1, "remove_server", "n3", 1)  # The configuration index is stale.
     members = raftadmin(a1, "get_configuration")
     assert members.count("servers:") == 3 and members.count("NONVOTER") == 1 and a3 in members
 

@@ -1,4 +1,4 @@
-"""Mixed clusters under faults at random, while clients write: nothing is lost, and all end up equal."""
+"""Inject random faults into mixed clusters while clients write, and check that no write is lost."""
 
 import os
 import random
@@ -7,30 +7,30 @@ import time
 import pytest
 
 from tests.e2e.interop.clients import Writers
-from tests.e2e.interop.clusters import Cluster, GoneError, Member, NotDoneError
-from tests.e2e.interop.markers import MARKS, TRANSPORTS, at_length
+from tests.e2e.interop.clusters import Cluster, Member, OperationError, ServerExitedError
+from tests.e2e.interop.markers import MARKS, TRANSPORTS, extended
 
 pytestmark = MARKS
 
-SECONDS = float(os.environ.get("INTEROP_STORM_SECONDS", "30"))
+SECONDS = float(os.environ.get("INTEROP_FAULT_SECONDS", "30"))
 
 
-class Storm:
-    """Does something to some server of a cluster, and undoes it later; at most a minority is away."""
+class FaultInjector:
+    """An injector of random faults that keeps a quorum of the servers available."""
 
     def __init__(self, cluster: Cluster, rng: random.Random) -> None:
         self._cluster = cluster
         self._rng = rng
-        self._away: dict[str, str] = {}  # id -> what was done to it
+        self._faulted: dict[str, str] = {}  # Server ID -> active fault.
         self.done: list[str] = []
 
-    def blow(self) -> None:
-        """One change."""
+    def step(self) -> None:
+        """Inject or heal one fault."""
         minority = (len(self._cluster.members) - 1) // 2
-        if self._away and (len(self._away) >= minority or self._rng.random() < 0.4):
-            self.undo(self._rng.choice(sorted(self._away)))
+        if self._faulted and (len(self._faulted) >= minority or self._rng.random() < 0.4):
+            self.undo(self._rng.choice(sorted(self._faulted)))
             return
-        here = sorted(self._cluster.members.keys() - self._away.keys())
+        here = sorted(self._cluster.members.keys() - self._faulted.keys())
         what = self._rng.choice(["kill", "cut", "pause", "transfer", "snapshot"])
         member = self._cluster.members[self._rng.choice(here)]
         self.done.append(f"{what} {member.id}")
@@ -39,7 +39,7 @@ class Storm:
         elif what == "snapshot":
             _try(member, "snapshot")
         else:
-            self._away[member.id] = what
+            self._faulted[member.id] = what
             if what == "kill":
                 self._cluster.kill(member.id)
             elif what == "pause":
@@ -47,7 +47,7 @@ class Storm:
             self._cut()
 
     def undo(self, id: str) -> None:
-        what = self._away.pop(id)
+        what = self._faulted.pop(id)
         self.done.append(f"un{what} {id}")
         if what == "kill":
             self._cluster.start(id)
@@ -56,29 +56,29 @@ class Storm:
         self._cut()
 
     def end(self) -> None:
-        for id in sorted(self._away):
+        for id in sorted(self._faulted):
             self.undo(id)
 
     def _cut(self) -> None:
-        self._cluster.links.cut_off(*[id for id, what in self._away.items() if what == "cut"])
+        self._cluster.links.partition(*[id for id, what in self._faulted.items() if what == "cut"])
 
     def _transfer(self, target: Member) -> None:
         for member in self._cluster.running():
-            if self._away.get(member.id) != "pause" and member is not target:
+            if self._faulted.get(member.id) != "pause" and member is not target:
                 _try(member, "transfer", id=target.id, address=target.address)
 
 
 def _try(member: Member, do: str, **arguments: str) -> None:
     try:
         member.send(do, **arguments).result(2)
-    except (GoneError, NotDoneError, TimeoutError):
+    except (ServerExitedError, OperationError, TimeoutError):
         pass
 
 
-@at_length
+@extended
 @TRANSPORTS
 @pytest.mark.parametrize("seed", [1, 2])
-def test_storm(go_server, tmp_path, transport, seed):
+def test_mixed_cluster_converges_after_random_faults(go_server, tmp_path, transport, seed):
     rng = random.Random(seed)
     with Cluster(
         tmp_path, ("go", "py", "go", "py", "py"), transport, go_server, trailing_logs=2000
@@ -86,16 +86,16 @@ def test_storm(go_server, tmp_path, transport, seed):
         cluster.start()
         cluster.bootstrap(cluster.members["n1"])
         cluster.leader()
-        storm = Storm(cluster, rng)
+        injector = FaultInjector(cluster, rng)
         try:
             with Writers(cluster, 4):
                 end = time.monotonic() + SECONDS
                 while time.monotonic() < end:
-                    storm.blow()
-                    time.sleep(rng.uniform(0.1, 2.0))  # weather takes its time
-                storm.end()
+                    injector.step()
+                    time.sleep(rng.uniform(0.1, 2.0))  # Let the fault take effect.
+                injector.end()
         finally:
-            print(", ".join(storm.done))
+            print(", ".join(injector.done))
         cluster.write(20)
         cluster.converge()
         print(f"{len(cluster.acknowledged)} commands were acknowledged")

@@ -1,4 +1,4 @@
-"""Go's FileSnapshotStore and ours read each other's folders."""
+"""Tests that the Go and Python FileSnapshotStore can read each other's directories."""
 
 import shutil
 import subprocess
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
 
 @pytest.fixture(scope="module")
 def go_store(tmp_path_factory):
-    """Runs the Go program: go_store("read", directory) returns what it prints."""
+    """Return a function such that ``go_store("read", directory)`` returns the Go program's output."""
     program = tmp_path_factory.mktemp("go") / "snapshots"
     built_or_skip("goldens", "./snapshots", program)
 
@@ -28,7 +28,7 @@ def go_store(tmp_path_factory):
     return run
 
 
-def test_go_reads_what_we_write(go_store, tmp_path):
+def test_go_reads_snapshots_written_by_python(go_store, tmp_path):
     store = FileSnapshotStore(tmp_path, retain=9)
     servers = (Server("n1", "10.0.0.1:7000"), Server("<n&2>\u2028", "hôte:1", Suffrage.NONVOTER))
     taken = []
@@ -50,7 +50,7 @@ def test_go_reads_what_we_write(go_store, tmp_path):
     assert "Voter n1 10.0.0.1:7000" in lines[0][0] and "Nonvoter <n&2>" in lines[0][0]
 
 
-def test_we_read_what_go_writes_today(go_store, tmp_path):
+def test_python_reads_snapshots_written_by_go(go_store, tmp_path):
     shutil.copytree(Path(__file__).parents[2] / "unit" / "snapshots" / "golden", tmp_path / "golden")
     go_store("write", tmp_path / "today")
 

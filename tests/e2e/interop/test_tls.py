@@ -1,4 +1,4 @@
-"""TcpTransport over TLS, and Go's NetworkTransport over crypto/tls, call each other."""
+"""Tests for RPCs over TLS between TcpTransport and Go's NetworkTransport."""
 
 import io
 import subprocess
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory):
-    """Makes certificates, each call with an authority of its own."""
+    """Return a function that creates TLS credentials, with a new CA for each call."""
     return lambda name: make_tls(tmp_path_factory.mktemp(name), name)
 
 
@@ -31,7 +31,7 @@ def go_program(tmp_path_factory):
 
 @contextmanager
 def go_peer(program, home, tls, address):
-    """The Go program: what it says of its calls, and its address."""
+    """Run the Go peer, and yield the result of its calls and a ``Server`` with its address."""
     home.mkdir()
     for name, data in (("cert.pem", tls.certificate), ("key.pem", tls.private_key), ("ca.pem", tls.ca)):
         (home / name).write_bytes(data)
@@ -39,8 +39,8 @@ def go_peer(program, home, tls, address):
         [program, home, address], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
         try:
-            said = process.stdout.readline().strip()
-            yield said, Server("go", process.stdout.readline().removeprefix("at ").strip())
+            reported = process.stdout.readline().strip()
+            yield reported, Server("go", process.stdout.readline().removeprefix("at ").strip())
         finally:
             process.stdin.close()
             process.wait(60)
@@ -51,8 +51,8 @@ def test_go_and_python_call_each_other_over_tls(go_program, authority, tmp_path)
     handler = Answering()
     with closing(TcpTransport("127.0.0.1:0", tls=ours)) as transport:
         transport.serve(handler)
-        with go_peer(go_program, tmp_path / "ours", ours, transport.local_address) as (said, go):
-            assert said == "granted true installed true <nil>"
+        with go_peer(go_program, tmp_path / "ours", ours, transport.local_address) as (reported, go):
+            assert reported == "granted true installed true <nil>"
             assert handler.read == 1_000_000
             assert transport.call(go, VOTE, 30).granted is GRANTED.granted
             assert transport.call(go, append(5, size=300_000), 30).last_log == 1
@@ -60,7 +60,7 @@ def test_go_and_python_call_each_other_over_tls(go_program, authority, tmp_path)
             assert transport.install_snapshot(
                 go, offered, io.BytesIO(bytes(2_000_000)), 30, lambda: False
             ).success
-        with go_peer(go_program, tmp_path / "foreign", foreign, transport.local_address) as (said, go):
-            assert said.startswith("refused")
+        with go_peer(go_program, tmp_path / "foreign", foreign, transport.local_address) as (reported, go):
+            assert reported.startswith("refused")
             with pytest.raises(TransportError):
                 transport.call(go, VOTE, 30)

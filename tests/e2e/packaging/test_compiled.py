@@ -1,4 +1,4 @@
-"""The compiled wheel: its source can be chosen, and what mypyc makes of that source does the same."""
+"""Tests that the compiled wheel behaves like its source, and that the source can be selected instead."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ import pytest
 PROJECT = Path(__file__).parents[3]
 TOOLS = PROJECT / "tools"
 
-# As in ops.txt, of two functions that ask `if self.stream is None` after they know that it is not.
+# An excerpt in the format of mypyc's ops.txt. The function casts `self.stream` to its narrowed type without
+# checking again whether it is None.
 STALE = """
 def Sender.again(self):
     self :: sender.Sender
@@ -29,7 +30,7 @@ L2:
 """
 
 
-def started_with(package: Path, choice: str | None) -> subprocess.CompletedProcess[str]:
+def import_pyraft(package: Path, choice: str | None) -> subprocess.CompletedProcess[str]:
     environment = {name: value for name, value in os.environ.items() if name != "PYRAFT_PURE"}
     if choice is not None:
         environment["PYRAFT_PURE"] = choice
@@ -39,43 +40,43 @@ def started_with(package: Path, choice: str | None) -> subprocess.CompletedProce
     )
 
 
-def test_source_is_taken_where_the_environment_says_so(tmp_path):
+def test_pyraft_pure_selects_the_python_source(tmp_path):
     for name in ("__init__", "errors", "core/__init__", "core/runtime/__init__", "core/runtime/compiled"):
         copy = tmp_path / "pyraft" / f"{name}.py"
         copy.parent.mkdir(parents=True, exist_ok=True)
         copy.write_text((PROJECT / "pyraft" / f"{name}.py").read_text())
     (tmp_path / "pyraft" / f"errors{EXTENSION_SUFFIXES[0]}").write_text("no machine code")
 
-    assert "errors.py" in started_with(tmp_path, "1").stdout
+    assert "errors.py" in import_pyraft(tmp_path, "1").stdout
     for choice in (None, "", "0"):
-        assert "ImportError" in started_with(tmp_path, choice).stderr  # it took the other one
+        assert "ImportError" in import_pyraft(tmp_path, choice).stderr  # Python tried the fake extension.
 
 
-def test_an_attribute_that_is_taken_for_what_it_was_is_found():
+def test_stale_narrowing_of_an_attribute_is_detected():
     stale_types = runpy.run_path(str(TOOLS / "stale_types.py"))["stale_types"]
-    looked_at = STALE.replace("    r1 = cast", "    r2 = r0 != r9\nL3:\n    r1 = cast")
+    checked = STALE.replace("    r1 = cast", "    r2 = r0 != r9\nL3:\n    r1 = cast")
 
     (found,) = stale_types(STALE.splitlines(), set())
 
     assert "Sender.again reads self.stream" in found
-    assert not list(stale_types(looked_at.splitlines(), set()))
+    assert not list(stale_types(checked.splitlines(), set()))
     assert not list(stale_types(STALE.splitlines(), {"Sender"}))
 
 
-def test_what_users_hand_in_is_taken_as_the_source_takes_it():
+def test_types_of_user_supplied_values_are_widened_for_compilation():
     widened = runpy.run_path(str(TOOLS / "given_types.py"))["widened"]
     source = (PROJECT / "pyraft" / "log.py").read_text()
 
     read = widened(source)
 
     assert "    data: Any\n" in read
-    assert read.count("\n") == source.count("\n")  # or tracebacks would name other lines
+    assert read.count("\n") == source.count("\n")  # Keeps line numbers in tracebacks correct.
     with pytest.raises(ValueError, match="expected exactly one occurrence"):
         widened(source.replace("    data: bytes\n", ""))
 
 
-def wheel_of_this_source() -> Path | None:
-    """What tools/build_compiled.py made, unless the source has changed since."""
+def current_wheel() -> Path | None:
+    """Return the wheel built by tools/build_compiled.py, or None if none matches the current source."""
     version = f"cp{sys.version_info.major}{sys.version_info.minor}"
     for wheel in (PROJECT / "dist").glob(f"pyraft_consensus-*-{version}-*.whl"):
         files = zipfile.ZipFile(wheel)
@@ -88,10 +89,10 @@ def wheel_of_this_source() -> Path | None:
     return None
 
 
-def test_both_cores_run_a_few_seeds_alike():
-    wheel = wheel_of_this_source()
+def test_compiled_and_pure_cores_agree_on_a_few_seeds():
+    wheel = current_wheel()
     if wheel is None:
-        pytest.skip("no compiled wheel of this source: make wheel-fast makes one, in minutes")
+        pytest.skip("no up-to-date compiled wheel; build one with `make wheel-fast`")
 
     done = subprocess.run(
         [sys.executable, TOOLS / "compare_compiled.py", wheel, "--seeds", "0:3", "--seconds", "1"],
@@ -102,10 +103,10 @@ def test_both_cores_run_a_few_seeds_alike():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_both_codecs_make_the_same_of_a_few_inputs():
-    wheel = wheel_of_this_source()
+def test_compiled_and_pure_codecs_agree_on_a_few_inputs():
+    wheel = current_wheel()
     if wheel is None:
-        pytest.skip("no compiled wheel of this source: make wheel-fast makes one, in minutes")
+        pytest.skip("no up-to-date compiled wheel; build one with `make wheel-fast`")
 
     done = subprocess.run(
         [sys.executable, TOOLS / "compare_codecs.py", wheel, "--inputs", "500"],

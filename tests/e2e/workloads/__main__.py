@@ -1,4 +1,4 @@
-"""``python -m tests.e2e.workloads``: clients of real servers that are killed and frozen, for as long as you like."""
+"""Run client workloads against real servers while killing and pausing them."""
 
 from __future__ import annotations
 
@@ -12,52 +12,52 @@ from pathlib import Path
 from threading import Event
 
 from tests.e2e.workloads import client_crashes, kinds
-from tests.e2e.workloads.fault_injector import Storm, cluster
+from tests.e2e.workloads.fault_injector import FaultInjector, cluster
 from tests.e2e.workloads.kinds import Workload
 
 KINDS = {**kinds.KINDS, **client_crashes.KINDS}
 
 
-def run(kind: str, folder: Path, seed: int, *, blows: int = 0, seconds: float = 0.0) -> str:
-    """At least so many blows and seconds; what happened, in a line.
+def run(kind: str, folder: Path, seed: int, *, faults: int = 0, seconds: float = 0.0) -> str:
+    """Run a workload for at least ``faults`` faults and ``seconds`` seconds, and return a one-line summary.
 
     Raises:
-        AssertionError: what clients were told was not true, or they were told nothing.
+        AssertionError: The results violate an invariant, or the clients stopped making progress.
     """
     rng = random.Random(f"{kind} {seed}")
-    over = Event()
+    stopped = Event()
     with cluster(folder) as servers, ThreadPoolExecutor() as pool:
-        began = time.monotonic()
+        started = time.monotonic()
         workload: Workload = KINDS[kind](",".join(server.clients for server in servers), folder)
         working = [
-            pool.submit(workload.work, number, random.Random(rng.random()), lambda: not over.is_set())
+            pool.submit(workload.work, number, random.Random(rng.random()), lambda: not stopped.is_set())
             for number in range(workload.workers)
         ]
-        storm = Storm(servers, rng, lambda: workload.steps)
+        injector = FaultInjector(servers, rng, lambda: workload.steps)
         try:
-            while storm.count < blows or time.monotonic() < began + seconds:
-                storm.strike()
+            while injector.count < faults or time.monotonic() < started + seconds:
+                injector.inject()
                 for one in working:
                     if one.done():
                         one.result()
         finally:
-            over.set()
+            stopped.set()
         for one in working:
             one.result()
-        workload.judge()
+        workload.check()
     return (
-        f"{kind}: {workload.steps} steps through {storm.count} blows ({storm.blows}) in "
-        f"{time.monotonic() - began:.0f} s, after which clients went on within {storm.longest_pause:.1f} s; "
-        f"trouble told: {dict(workload.trouble) or 'none'}"
+        f"{kind}: {workload.steps} steps under {injector.count} faults ({injector.faults}) in "
+        f"{time.monotonic() - started:.0f} s; clients recovered within {injector.longest_recovery:.1f} s; "
+        f"client errors: {dict(workload.errors) or 'none'}"
     )
 
 
 def main(arguments: list[str]) -> int:
-    """Run what was chosen, one after the other."""
+    """Run the selected workloads in sequence."""
     parser = argparse.ArgumentParser(prog="tests.e2e.workloads", description=__doc__)
-    parser.add_argument("kinds", nargs="*", choices=[*KINDS, []], help="default: all, one after the other")
-    parser.add_argument("--seconds", type=float, default=60.0, help="for each; default: 60")
-    parser.add_argument("--seed", type=int, default=0, help="of the blows; default: 0")
+    parser.add_argument("kinds", nargs="*", choices=[*KINDS, []], help="workloads to run (default: all)")
+    parser.add_argument("--seconds", type=float, default=60.0, help="duration of each workload (default: 60)")
+    parser.add_argument("--seed", type=int, default=0, help="random seed for the faults (default: 0)")
     options = parser.parse_args(arguments)
     for kind in options.kinds or KINDS:
         folder = Path(tempfile.mkdtemp(prefix=f"pyraft-{kind}-"))

@@ -1,6 +1,6 @@
-"""What must be true of what clients were told, whatever happened to the servers.
+"""Invariants over the results that clients observed, which must hold under any server faults.
 
-The instants are those of one machine's monotonic clock.
+All timestamps come from the monotonic clock of a single machine.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 
 class Held(NamedTuple):
-    """Somebody certainly had it at both instants, and in between."""
+    """An interval during which a client is known to have held a lock or a queue item."""
 
     token: int
     since: float
@@ -21,7 +21,7 @@ class Held(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """An item of a queue that somebody had; ``was_done`` is None if nobody knows."""
+    """One delivery of a queue item. ``was_done`` is None if the outcome of the acknowledgment is unknown."""
 
     item: bytes
     attempt: int
@@ -29,81 +29,88 @@ class Taken(NamedTuple):
     was_done: bool | None
 
 
-def check_alone(held: Iterable[Held]) -> None:
-    """Nobody had it while another one did, and tokens grow."""
+def check_mutual_exclusion(held: Iterable[Held]) -> None:
+    """Check that the intervals do not overlap and that fencing tokens increase."""
     for one, other in pairwise(sorted(held, key=lambda held: held.since)):
-        assert one.seen <= other.since, f"two had it for {one.seen - other.since:.3f} s: {one} and {other}"
-        assert one.token < other.token, f"an older token came later: {one} and {other}"
+        assert one.seen <= other.since, (
+            f"two holders overlapped for {one.seen - other.since:.3f} s: {one} and {other}"
+        )
+        assert one.token < other.token, f"an older token was granted later: {one} and {other}"
 
 
 def check_set(found: Sequence[str], acknowledged: AbstractSet[str], unknown: AbstractSet[str]) -> None:
-    """What was acknowledged is there, nothing is twice, and what was refused is not there."""
-    doubled = [element for element, times in Counter(found).items() if times > 1]
-    assert not doubled, f"added more than once: {doubled[:9]}"
+    """Check that acknowledged elements are present, rejected ones are absent, and none is duplicated."""
+    duplicates = [element for element, times in Counter(found).items() if times > 1]
+    assert not duplicates, f"added more than once: {duplicates[:9]}"
     lost = acknowledged - {*found}
-    assert not lost, f"acknowledged and lost: {sorted(lost)[:9]}"
-    strangers = {*found} - acknowledged - unknown
-    assert not strangers, f"refused, and there all the same: {sorted(strangers)[:9]}"
+    assert not lost, f"acknowledged but lost: {sorted(lost)[:9]}"
+    unexpected = {*found} - acknowledged - unknown
+    assert not unexpected, f"rejected but present: {sorted(unexpected)[:9]}"
 
 
 def check_queue(
     taken: Sequence[Taken], acknowledged: AbstractSet[bytes], unknown: AbstractSet[bytes]
 ) -> None:
-    """Each item was one's at a time, and done once; ``taken`` goes on until the queue is empty."""
+    """Check that each item had one holder at a time and was completed exactly once.
+
+    ``taken`` must include every delivery until the queue was empty.
+    """
     by_item = defaultdict(list)
     for one in sorted(taken, key=lambda one: one.held.since):
         by_item[one.item].append(one)
     for item, turns in by_item.items():
-        check_alone(turn.held for turn in turns)
+        check_mutual_exclusion(turn.held for turn in turns)
         attempts = [turn.attempt for turn in turns]
-        assert attempts == sorted({*attempts}), f"{item!r} was taken for the attempts {attempts}"
+        assert attempts == sorted({*attempts}), (
+            f"{item!r} has repeated or decreasing attempt numbers: {attempts}"
+        )
         after_done = [turn.was_done for turn in turns][:-1]
-        assert True not in after_done, f"{item!r} was done, and taken again: {turns}"
-        assert turns[-1].was_done is not False, f"{item!r} was never done: {turns}"
+        assert True not in after_done, f"{item!r} was completed and then taken again: {turns}"
+        assert turns[-1].was_done is not False, f"{item!r} was never completed: {turns}"
     lost = acknowledged - by_item.keys()
-    assert not lost, f"acknowledged and never handed out: {sorted(lost)[:9]}"
-    strangers = by_item.keys() - acknowledged - unknown
-    assert not strangers, f"refused, and handed out all the same: {sorted(strangers)[:9]}"
+    assert not lost, f"acknowledged but never delivered: {sorted(lost)[:9]}"
+    unexpected = by_item.keys() - acknowledged - unknown
+    assert not unexpected, f"rejected but delivered: {sorted(unexpected)[:9]}"
 
 
 def check_transfers(
-    accounts: Mapping[str, Sequence[str]], done: AbstractSet[str], refused: AbstractSet[str]
+    accounts: Mapping[str, Sequence[str]], done: AbstractSet[str], rejected: AbstractSet[str]
 ) -> None:
-    """Each transfer is in two accounts, once in each, or in none if it was not acknowledged."""
+    """Check that each transfer appears once in each of two accounts, or in none if it was not acknowledged."""
     places = defaultdict(list)
     for account, transfers in accounts.items():
         for transfer in transfers:
             places[transfer].append(account)
     for transfer, found in places.items():
-        assert len({*found}) == 2, f"half of {transfer} was done: it is in {found}"
-        assert len(found) == 2, f"{transfer} was done more than once: it is in {found}"
+        assert len({*found}) == 2, f"half of {transfer} was applied: it is in {found}"
+        assert len(found) == 2, f"{transfer} was applied more than once: it is in {found}"
     lost = done - places.keys()
-    assert not lost, f"acknowledged and lost: {sorted(lost)[:9]}"
-    strangers = refused & places.keys()
-    assert not strangers, f"refused, and there all the same: {sorted(strangers)[:9]}"
+    assert not lost, f"acknowledged but lost: {sorted(lost)[:9]}"
+    unexpected = rejected & places.keys()
+    assert not unexpected, f"rejected but present: {sorted(unexpected)[:9]}"
 
 
-def check_followed(told: Iterable[Mapping[str, Any]], there: Mapping[str, list[Any]]) -> None:
-    """Whoever does what was ``told`` has what is ``there``, and heard of nothing twice.
+def check_watch(events: Iterable[Mapping[str, Any]], expected: Mapping[str, list[Any]]) -> None:
+    """Check that replaying the watch ``events`` yields the ``expected`` state, with no change repeated.
 
-    Keys ``.../a`` and ``.../b`` are written and deleted together.
+    Keys ``.../a`` and ``.../b`` are written and deleted together, so no event may separate them.
     """
     table: dict[str, list[Any]] = {}
     index = 0
-    for changes in told:
+    for changes in events:
         if changes["is_whole"]:
             table = {}
         else:
             again = {key: put for key, put in changes["puts"].items() if put[0] <= index}
-            assert not again, f"told up to {index}, and then again: {again}"
-        assert changes["index"] >= index, f"from {index} it went back to {changes['index']}"
+            assert not again, f"changes up to index {index} were reported again: {again}"
+        assert changes["index"] >= index, f"the index went back from {index} to {changes['index']}"
         index = changes["index"]
         table.update(changes["puts"])
         for key in changes["deletes"]:
             table.pop(key, None)
         halves = [key for key in table if key[-2:] == "/a" and table[key] != table.get(key[:-1] + "b")]
-        assert not halves, f"half of a change was told up to {index}: {halves}"
-    missed = {key: put for key, put in there.items() if table.get(key) != put}
-    assert not missed, f"never told: {missed}"
-    left = table.keys() - there.keys()
-    assert not left, f"never told that they were deleted: {sorted(left)}"
+        assert not halves, f"only half of a write was reported at index {index}: {halves}"
+    missed = {key: put for key, put in expected.items() if table.get(key) != put}
+    assert not missed, f"puts never reported: {missed}"
+    left = table.keys() - expected.keys()
+    assert not left, f"deletes never reported: {sorted(left)}"

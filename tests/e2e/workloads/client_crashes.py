@@ -1,4 +1,4 @@
-"""Workloads whose programs die or stand still, beside the servers, and go on where they were."""
+"""Workloads in which client processes are also killed and paused, and then resume their work."""
 
 from __future__ import annotations
 
@@ -16,59 +16,67 @@ from typing import Any
 
 from pyraft import Client, OutcomeUnknownError
 from tests.e2e.cli.test_serve_processes import environment
-from tests.e2e.workloads.checkers import Held, Taken, check_followed, check_queue, check_transfers
+from tests.e2e.workloads.checkers import Held, Taken, check_queue, check_transfers, check_watch
 from tests.e2e.workloads.killable_client import TTL
 from tests.e2e.workloads.kinds import Workload
 from tests.support.clusters import PATIENCE
 
 
-class Dying(Workload):
-    """Two programs of ``mortals.py``, and in this process one that is spared."""
+class CrashingWorkload(Workload):
+    """A workload with two ``killable_client.py`` processes and one in-process client that is never killed."""
 
     workers = 3
     kind: str
 
-    def work(self, number: int, rng: random.Random, goes_on: Callable[[], bool]) -> None:
+    def work(self, number: int, rng: random.Random, keep_running: Callable[[], bool]) -> None:
         if number == 0:
-            super().work(number, rng, goes_on)
+            super().work(number, rng, keep_running)
             return
-        life = 0
-        while goes_on():
-            life += 1
-            self._live(number, life, rng, goes_on)
+        incarnation = 0
+        while keep_running():
+            incarnation += 1
+            self._run_once(number, incarnation, rng, keep_running)
 
-    def _live(self, number: int, life: int, rng: random.Random, goes_on: Callable[[], bool]) -> None:
-        """One life, with a time in it in which it may stand still."""
-        journal, said = self.journal(number), self.folder / f"{self.kind}-{number}.txt"
+    def _run_once(
+        self, number: int, incarnation: int, rng: random.Random, keep_running: Callable[[], bool]
+    ) -> None:
+        """Start a client process, possibly pause it for a while, and then kill it."""
+        journal, stderr_path = self.journal(number), self.folder / f"{self.kind}-{number}.txt"
         command = [
             "-m",
             "tests.e2e.workloads.killable_client",
             self.kind,
             self.servers,
             str(journal),
-            f"{number}.{life}",
+            f"{number}.{incarnation}",
         ]
-        with said.open("ab") as output:
+        with stderr_path.open("ab") as output:
             process = subprocess.Popen([sys.executable, *command], env=environment(), stderr=output)
         try:
-            self._let_live(process, journal, rng.expovariate(0.25), goes_on)
+            self._let_run(process, journal, rng.expovariate(0.25), keep_running)
             if rng.random() < 0.5:
                 process.send_signal(signal.SIGSTOP)
                 time.sleep(rng.uniform(0.5, 2.0) * TTL)
                 process.send_signal(signal.SIGCONT)
-                self._let_live(process, journal, rng.expovariate(0.5), goes_on)
-            assert process.poll() is None, f"it ended by itself: {said.read_text()[-3000:]}"
+                self._let_run(process, journal, rng.expovariate(0.5), keep_running)
+            assert process.poll() is None, (
+                f"the client exited unexpectedly: {stderr_path.read_text()[-3000:]}"
+            )
         finally:
             process.kill()
             process.wait()
 
-    def _let_live(
-        self, process: subprocess.Popen[bytes], journal: Path, seconds: float, goes_on: Callable[[], bool]
+    def _let_run(
+        self,
+        process: subprocess.Popen[bytes],
+        journal: Path,
+        seconds: float,
+        keep_running: Callable[[], bool],
     ) -> None:
-        """So long, from when it has got something done."""
+        """Let the process run for ``seconds``, measured from its first new journal record."""
         size = seen = _size(journal)
         end = None
-        while goes_on() and process.poll() is None and (end is None or time.monotonic() < end):
+        while keep_running() and process.poll() is None and (end is None or time.monotonic() < end):
             time.sleep(0.05)
             now = _size(journal)
             if now > seen:
@@ -81,16 +89,16 @@ class Dying(Workload):
         return self.folder / f"{self.kind}-{number}.journal"
 
     def lines(self, number: int) -> list[dict[str, Any]]:
-        """What a program has noted, in all of its lives."""
+        """Return the journal records of worker ``number``, across all of its restarts."""
         journal = self.journal(number)
         return [json.loads(line) for line in journal.read_text().splitlines()] if journal.exists() else []
 
     @abstractmethod
-    def judge(self) -> None: ...
+    def check(self) -> None: ...
 
 
-class Workers(Dying):
-    """An item whose worker dies before he has done it is done by another one."""
+class Workers(CrashingWorkload):
+    """A workload that checks that a queue item is redelivered if its worker dies before completing it."""
 
     kind = "workers"
 
@@ -109,7 +117,7 @@ class Workers(Dying):
         self.done(self.put.add, item)
         time.sleep(0.3)
 
-    def judge(self) -> None:
+    def check(self) -> None:
         with self.client() as client:
             rest = []
             while (job := client.queue("mails").take(timeout=1.0).result()) or client.lock(
@@ -123,7 +131,7 @@ class Workers(Dying):
         check_queue([*self.taken(), *rest], self.put, self.unknown)
 
     def taken(self) -> list[Taken]:
-        """Each turn as it was noted last."""
+        """Return the last recorded state of each delivery."""
         turns = {line["token"]: line for number in range(1, self.workers) for line in self.lines(number)}
         return [
             Taken(
@@ -136,8 +144,8 @@ class Workers(Dying):
         ]
 
 
-class Accounts(Dying):
-    """A change of several keys is made whole or not at all, and only if none of them has changed."""
+class Accounts(CrashingWorkload):
+    """A workload that checks that multi-key compare-and-set writes are atomic."""
 
     kind = "accounts"
 
@@ -149,17 +157,17 @@ class Accounts(Dying):
     def accounts(self, client: Client) -> dict[str, list[str]]:
         return {entry.key: entry.value.decode().split() for entry in client.list("accounts/").result()}
 
-    def judge(self) -> None:
-        became = {line["transfer"]: line["was_done"] for number in (1, 2) for line in self.lines(number)}
-        done = {id for id, was_done in became.items() if was_done}
-        refused = {id for id, was_done in became.items() if was_done is False}
+    def check(self) -> None:
+        outcomes = {line["transfer"]: line["was_done"] for number in (1, 2) for line in self.lines(number)}
+        done = {id for id, was_done in outcomes.items() if was_done}
+        rejected = {id for id, was_done in outcomes.items() if was_done is False}
         for server in self.servers.split(","):
             with Client(server, timeout=PATIENCE, follow=False) as client:
-                check_transfers(self.accounts(client), done, refused)
+                check_transfers(self.accounts(client), done, rejected)
 
 
-class Followers(Dying):
-    """Who follows changes misses none and hears none twice, over the ends of servers, programs and old history."""
+class Followers(CrashingWorkload):
+    """A workload that checks that watches miss and repeat no changes across crashes and compaction."""
 
     kind = "followers"
 
@@ -175,16 +183,16 @@ class Followers(Dying):
             self._compact(rng.choice(self.servers.split(",")))
 
     def _compact(self, server: str) -> None:
-        """After its next start that one knows nothing of what was before."""
+        """Have ``server`` take a snapshot, so that it has no earlier history after its next restart."""
         try:
             urllib.request.urlopen(f"http://{server}/v1/snapshot", b"", timeout=5.0).close()
         except OSError:
-            pass  # it is down, or has just done so
+            pass  # The server is down, or has just taken a snapshot.
 
-    def judge(self) -> None:
+    def check(self) -> None:
         with self.client() as client:
             end = client.put("followed/end", b"").result()
-            there = {
+            expected = {
                 entry.key: [entry.revision, entry.value.decode()]
                 for entry in client.list("followed/").result()
             }
@@ -194,11 +202,9 @@ class Followers(Dying):
                     while not lines or lines[-1]["index"] < end:
                         changes = next(watch)
                         puts = {key: [one.revision, one.value.decode()] for key, one in changes.puts.items()}
-                        lines.append(
-                            changes_as_noted := {"index": changes.index, "is_whole": changes.is_whole}
-                        )
-                        changes_as_noted |= {"puts": puts, "deletes": changes.deletes}
-                check_followed(lines, there)
+                        lines.append(record := {"index": changes.index, "is_whole": changes.is_whole})
+                        record |= {"puts": puts, "deletes": changes.deletes}
+                check_watch(lines, expected)
 
 
 def _size(path: Path) -> int:

@@ -1,4 +1,4 @@
-"""Three servers that are killed and frozen, alone or together, and come back."""
+"""A three-server cluster, and a fault injector that kills, pauses and restarts its servers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.ports import free_ports
 
 @contextmanager
 def cluster(folder: Path) -> Iterator[list[Process]]:
-    """Three processes of ``pyraft serve`` that know a leader."""
+    """Start three ``pyraft serve`` processes, and yield them once they are ready."""
     ports = free_ports(6)
     members = dict(zip(["n1", "n2", "n3"], ports[:3], strict=True))
     servers = [Process(folder, id, port, members) for id, port in zip(members, ports[3:], strict=True)]
@@ -23,46 +23,46 @@ def cluster(folder: Path) -> Iterator[list[Process]]:
         server.start()
     try:
         for server in servers:
-            eventually(lambda server=server: is_ready(server), "it is ready", 3 * PATIENCE)
+            eventually(lambda server=server: is_ready(server), "the server is ready", 3 * PATIENCE)
         yield servers
     finally:
         for server in servers:
             server.kill()
 
 
-class Storm:
-    """Strikes one to three servers at a time, and lets the clients go on before the next blow.
+class FaultInjector:
+    """An injector that kills or pauses one to three servers at a time, and waits for progress in between.
 
     Attributes:
-        count: the blows.
-        blows: how many servers were killed, and how many frozen.
-        longest_pause: seconds from when all were back to when clients had got something done.
+        count: The number of faults injected.
+        faults: How many servers were killed, and how many were frozen.
+        longest_recovery: The longest time in seconds from healing a fault until the clients made progress.
     """
 
     def __init__(self, servers: list[Process], rng: random.Random, steps: Callable[[], int]) -> None:
-        """``steps`` counts what clients have got done."""
+        """Create an injector. ``steps`` returns the number of operations that the clients have completed."""
         self.count = 0
-        self.blows = {"killed": 0, "frozen": 0}
-        self.longest_pause = 0.0
+        self.faults = {"killed": 0, "frozen": 0}
+        self.longest_recovery = 0.0
         self._servers = servers
         self._rng = rng
         self._steps = steps
 
-    def strike(self) -> None:
-        """One blow, from peace to peace."""
+    def inject(self) -> None:
+        """Inject one fault, heal it, and wait for the clients to make progress."""
         rng = self._rng
         self.count += 1
-        struck = rng.sample(self._servers, rng.choice([1, 1, 1, 2, 3]))
-        frozen = [server for server in struck if rng.random() < 0.4]
-        for server in struck:
+        targets = rng.sample(self._servers, rng.choice([1, 1, 1, 2, 3]))
+        frozen = [server for server in targets if rng.random() < 0.4]
+        for server in targets:
             if server in frozen:
                 server.freeze()
             else:
                 server.kill()
-        self.blows["frozen"] += len(frozen)
-        self.blows["killed"] += len(struck) - len(frozen)
-        time.sleep(rng.expovariate(1 / 2.5))  # now and then for longer than clients live
-        for server in rng.sample(struck, len(struck)):
+        self.faults["frozen"] += len(frozen)
+        self.faults["killed"] += len(targets) - len(frozen)
+        time.sleep(rng.expovariate(1 / 2.5))  # Sometimes longer than the session TTL.
+        for server in rng.sample(targets, len(targets)):
             if server in frozen:
                 server.thaw()
             else:
@@ -71,8 +71,10 @@ class Storm:
         time.sleep(rng.uniform(0.0, 1.0))
 
     def _wait_for_steps(self) -> None:
-        began, wanted = time.monotonic(), self._steps() + 3
+        started, wanted = time.monotonic(), self._steps() + 3
         eventually(
-            lambda: self._steps() >= wanted, f"clients go on: {self._servers[0].log.parent}", 2 * PATIENCE
+            lambda: self._steps() >= wanted,
+            f"clients make progress; logs are in {self._servers[0].log.parent}",
+            2 * PATIENCE,
         )
-        self.longest_pause = max(self.longest_pause, time.monotonic() - began)
+        self.longest_recovery = max(self.longest_recovery, time.monotonic() - started)

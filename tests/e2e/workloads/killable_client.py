@@ -1,7 +1,7 @@
-"""Programs that are killed and frozen at any moment.  What they were told, and when, is in their journals.
+"""Client processes that can be killed or paused at any time, and record their results in a journal.
 
-``python -m tests.e2e.workloads.killable_client KIND SERVERS JOURNAL NAME``;
-the next life of a program has the same journal.
+Run as ``python -m tests.e2e.workloads.killable_client KIND SERVERS JOURNAL NAME``. A restarted client appends
+to the same journal.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ from pyraft import (
 )
 
 TTL = 3.0
-PATIENCE = 60.0
+TIMEOUT = 60.0
 ACCOUNTS = 5
-_TROUBLE = (NotAppliedError, OutcomeUnknownError, LockLostError, ReadTimeoutError)
+_EXPECTED_ERRORS = (NotAppliedError, OutcomeUnknownError, LockLostError, ReadTimeoutError)
 
 
 class Journal:
-    """Lines of JSON, each of which is there when ``note`` returns, even if we are killed then."""
+    """A JSON Lines file. A record survives a kill of the process once ``record`` has returned."""
 
     def __init__(self, path: Path) -> None:
         lines = path.read_text().splitlines() if path.exists() else []
         self.last: dict[str, Any] = json.loads(lines[-1]) if lines else {}
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
 
-    def note(self, **fields: Any) -> None:
+    def record(self, **fields: Any) -> None:
         os.write(self._file, json.dumps(fields).encode() + b"\n")
 
 
-def work_off(client: Client, journal: Journal, rng: random.Random, name: str) -> None:
-    """Take an item, look again and again whether it is still ours, and say that it is done."""
+def process_job(client: Client, journal: Journal, rng: random.Random, name: str) -> None:
+    """Take a queue item, check repeatedly that it is still held, and acknowledge it."""
     job = client.queue("mails").take().result()
     assert job is not None
     turn = {"item": job.item.decode(), "attempt": job.attempt, "token": job.token}
@@ -52,18 +52,18 @@ def work_off(client: Client, journal: Journal, rng: random.Random, name: str) ->
         now = time.monotonic()
         job.check()
         since = since or now
-        journal.note(**turn, since=since, seen=now, was_done=False)
+        journal.record(**turn, since=since, seen=now, was_done=False)
         if now >= end:
             break
         time.sleep(0.02)
     turn |= {"since": since, "seen": now}
-    journal.note(**turn, was_done=None)  # from here on nobody knows, if we do not come back
+    journal.record(**turn, was_done=None)  # If the process dies now, the outcome is unknown.
     job.done().result()
-    journal.note(**turn, was_done=True)
+    journal.record(**turn, was_done=True)
 
 
 def transfer(client: Client, journal: Journal, rng: random.Random, name: str) -> None:
-    """Note a transfer in two accounts at once, if neither has changed since we read it."""
+    """Record a transfer in two accounts atomically, provided that neither has changed since it was read."""
     month = int(time.monotonic()) // 10
     keys = [f"accounts/{month}/{number}" for number in rng.sample(range(ACCOUNTS), 2)]
     found = [client.get(key).result() for key in keys]
@@ -73,21 +73,21 @@ def transfer(client: Client, journal: Journal, rng: random.Random, name: str) ->
         for key, entry in zip(keys, found, strict=True)
     }
     expect = {key: entry.revision if entry else 0 for key, entry in zip(keys, found, strict=True)}
-    journal.note(transfer=id, was_done=None)
+    journal.record(transfer=id, was_done=None)
     try:
         client.write(puts, expect=expect).result()
     except (ConflictError, NotAppliedError):
-        journal.note(transfer=id, was_done=False)
+        journal.record(transfer=id, was_done=False)
     else:
-        journal.note(transfer=id, was_done=True)
+        journal.record(transfer=id, was_done=True)
 
 
 def follow(client: Client, journal: Journal, rng: random.Random, name: str) -> None:
-    """Go on where the journal ends."""
+    """Resume the watch from the last cursor in the journal."""
     with client.watch("followed/", after=journal.last.get("cursor")) as watch:
         for changes in watch:
             puts = {key: [entry.revision, entry.value.decode()] for key, entry in changes.puts.items()}
-            journal.note(
+            journal.record(
                 cursor=watch.cursor,
                 index=changes.index,
                 is_whole=changes.is_whole,
@@ -97,20 +97,20 @@ def follow(client: Client, journal: Journal, rng: random.Random, name: str) -> N
 
 
 PROGRAMS: dict[str, Callable[[Client, Journal, random.Random, str], None]] = {
-    "workers": work_off,
+    "workers": process_job,
     "accounts": transfer,
     "followers": follow,
 }
 
 
 def main(kind: str, servers: str, path: str, name: str) -> None:
-    """Do it again and again, until we are killed."""
+    """Repeat the operation for ``kind`` until the process is killed."""
     journal, rng = Journal(Path(path)), random.Random(name)
-    client = Client(servers, ttl=TTL, timeout=PATIENCE)
+    client = Client(servers, ttl=TTL, timeout=TIMEOUT)
     while True:
         try:
             PROGRAMS[kind](client, journal, rng, name)
-        except _TROUBLE:
+        except _EXPECTED_ERRORS:
             pass
 
 

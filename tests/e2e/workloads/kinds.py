@@ -1,4 +1,4 @@
-"""Programs that use a cluster while its servers die, and remember what they were told."""
+"""Workloads that use a cluster while its servers fail, and record the results for checking."""
 
 from __future__ import annotations
 
@@ -22,25 +22,27 @@ from pyraft import (
     ReadTimeoutError,
 )
 from tests.e2e.cli.test_serve_processes import environment
-from tests.e2e.workloads.checkers import Held, Taken, check_alone, check_queue, check_set
+from tests.e2e.workloads.checkers import Held, Taken, check_mutual_exclusion, check_queue, check_set
 from tests.support.clusters import PATIENCE
 
 TTL = 3.0
-_TROUBLE = (NotAppliedError, OutcomeUnknownError, LockLostError, ReadTimeoutError)
-"""What clients may be told; it is never wrong, and never nothing."""
+_EXPECTED_ERRORS = (NotAppliedError, OutcomeUnknownError, LockLostError, ReadTimeoutError)
+"""The errors that clients may legitimately receive during faults."""
 
 
 class Workload(ABC):
-    """Attributes:
-    steps: what clients have got done.
-    trouble: how often they were told otherwise, by class of error.
+    """The base class for workloads.
+
+    Attributes:
+        steps: The number of operations that the clients have completed.
+        errors: The number of failed operations, by error type.
     """
 
     workers = 3
 
     def __init__(self, servers: str, folder: Path) -> None:
         self.steps = 0
-        self.trouble: Counter[str] = Counter()
+        self.errors: Counter[str] = Counter()
         self.servers = servers
         self.folder = folder
         self._lock = threading.Lock()
@@ -48,39 +50,39 @@ class Workload(ABC):
     def client(self) -> Client:
         return Client(self.servers, ttl=TTL, timeout=PATIENCE)
 
-    def work(self, number: int, rng: random.Random, goes_on: Callable[[], bool]) -> None:
-        """One worker, until it is told to stop."""
+    def work(self, number: int, rng: random.Random, keep_running: Callable[[], bool]) -> None:
+        """Run one worker until ``keep_running`` returns false."""
         client = self.client()
         turn = 0
-        while goes_on():
+        while keep_running():
             turn += 1
             try:
                 self.step(client, f"{number}.{turn}", rng)
-            except _TROUBLE as error:
+            except _EXPECTED_ERRORS as error:
                 with self._lock:
-                    self.trouble[type(error).__name__] += 1
-            if rng.random() < 0.02:  # another program goes on
+                    self.errors[type(error).__name__] += 1
+            if rng.random() < 0.02:  # Simulate an application restart.
                 client.close()
                 client = self.client()
         client.close()
 
     def done(self, note: Callable[[Any], object], what: Any) -> None:
-        """Write down what became true."""
+        """Count a completed step, and call ``note(what)`` under the lock to record its result."""
         with self._lock:
             self.steps += 1
             note(what)
 
     @abstractmethod
     def step(self, client: Client, name: str, rng: random.Random) -> None:
-        """Do something that nobody else does under that name."""
+        """Perform one operation. ``name`` is unique across all workers and steps."""
 
     @abstractmethod
-    def judge(self) -> None:
-        """Fail if anything is wrong; the servers run again, and nobody else works."""
+    def check(self) -> None:
+        """Check the recorded results. Called after all servers are back and all workers have stopped."""
 
 
 class Locks(Workload):
-    """One has the lock at a time."""
+    """A workload that checks that a lock has at most one holder at a time."""
 
     def __init__(self, servers: str, folder: Path) -> None:
         super().__init__(servers, folder)
@@ -88,16 +90,16 @@ class Locks(Workload):
 
     def step(self, client: Client, name: str, rng: random.Random) -> None:
         with client.lock("jepsen") as hold:
-            held = have(hold, rng.choice([0.0, 0.05, 0.5]))
+            held = observe_hold(hold, rng.choice([0.0, 0.05, 0.5]))
             if held:
                 self.done(self.held.append, held)
 
-    def judge(self) -> None:
-        check_alone(self.held)
+    def check(self) -> None:
+        check_mutual_exclusion(self.held)
 
 
 class Sets(Workload):
-    """What is added is there once, though each change depends on what was there."""
+    """A workload that checks that read-modify-write updates add each element exactly once."""
 
     def __init__(self, servers: str, folder: Path) -> None:
         super().__init__(servers, folder)
@@ -113,7 +115,7 @@ class Sets(Workload):
             raise
         self.done(self.added.add, name)
 
-    def judge(self) -> None:
+    def check(self) -> None:
         for server in self.servers.split(","):
             with Client(server, timeout=PATIENCE, follow=False) as client:
                 values = [entry.value.decode() for entry in client.list("set/").result()]
@@ -121,7 +123,7 @@ class Sets(Workload):
 
 
 class Queues(Workload):
-    """Each item is done once, whoever gave it up before."""
+    """A workload that checks that each queue item is completed exactly once, even after being requeued."""
 
     workers = 4
 
@@ -144,11 +146,11 @@ class Queues(Workload):
     def take(
         self, client: Client, seconds: float = 0.0, gives_up: bool = False, timeout: float = 0.5
     ) -> bool:
-        """Work ``seconds`` on an item; False if there was none."""
+        """Work on an item for ``seconds``. Return False if no item was available."""
         job = client.queue("jepsen").take(timeout=timeout).result()
         if job is None:
             return False
-        held = have(job, seconds)
+        held = observe_hold(job, seconds)
         was_done: bool | None = None
         try:
             if gives_up:
@@ -158,7 +160,7 @@ class Queues(Workload):
                 job.done().result()
                 was_done = True
         except LockLostError:
-            was_done = None  # the session may have ended between the change and its answer
+            was_done = None  # The session may have expired after the commit but before the response.
             raise
         finally:
             if held or was_done:
@@ -166,10 +168,10 @@ class Queues(Workload):
                 self.done(self.taken.append, Taken(job.item, job.attempt, held, was_done))
         return True
 
-    def judge(self) -> None:
+    def check(self) -> None:
         with self.client() as client:
             while self.take(client) or client.lock("jepsen").holders().result():
-                pass  # whoever has one still dies of silence
+                pass  # Wait for the sessions of the remaining holders to expire.
         check_queue(self.taken, self.put, self.unknown)
 
 
@@ -178,7 +180,7 @@ import fcntl, os, sys, time
 folder, seconds = sys.argv[1], float(sys.argv[2])
 with open(folder + "/alone", "a") as alone, open(folder + "/tokens", "a") as tokens:
     try:
-        fcntl.flock(alone, fcntl.LOCK_EX | fcntl.LOCK_NB)  # the system takes it back when this process dies
+        fcntl.flock(alone, fcntl.LOCK_EX | fcntl.LOCK_NB)  # the OS releases it when this process dies
     except BlockingIOError:
         tokens.write("overlap ")
     tokens.write(os.environ["PYRAFT_TOKEN_OF_LOCK"] + "\\n")
@@ -188,10 +190,10 @@ with open(folder + "/alone", "a") as alone, open(folder + "/tokens", "a") as tok
 
 
 class Programs(Workload):
-    """``pyraft lock`` never runs two at a time."""
+    """A workload that checks that ``pyraft lock`` never runs two child processes at once."""
 
     workers = 2
-    ttl = 6.0  # a tenth of it is the time in which a busy machine has to stop a program
+    ttl = 6.0  # A loaded machine has a tenth of the TTL to stop the child.
 
     def step(self, client: Client, name: str, rng: random.Random) -> None:
         seconds = rng.choice([0.0, 0.3, 2.0])
@@ -204,19 +206,22 @@ class Programs(Workload):
             text=True,
         )
         if done.returncode in (3, 4):
-            self.done(self.trouble.update, [f"exit code {done.returncode}"])
+            self.done(self.errors.update, [f"exit code {done.returncode}"])
             return
-        assert done.returncode in (0, 137, 143), done  # 137 and 143: stopped, as the lock may be lost
-        self.done(self.trouble.update, ["stopped"] if done.returncode else [])
+        # 137 and 143: the child was stopped because the lock may have been lost.
+        assert done.returncode in (0, 137, 143), done
+        self.done(self.errors.update, ["stopped"] if done.returncode else [])
 
-    def judge(self) -> None:
+    def check(self) -> None:
         tokens = (self.folder / "tokens").read_text().splitlines()
-        assert not [line for line in tokens if line.startswith("overlap")], "two ran at a time"
-        assert tokens == [str(token) for token in sorted({*map(int, tokens)})], "tokens do not grow"
+        assert not [line for line in tokens if line.startswith("overlap")], "two child processes ran at once"
+        assert tokens == [str(token) for token in sorted({*map(int, tokens)})], (
+            "fencing tokens do not increase"
+        )
 
 
-def have(hold: Hold, seconds: float) -> Held | None:
-    """Look again and again, for ``seconds``, whether it is still ours; None if it never was."""
+def observe_hold(hold: Hold, seconds: float) -> Held | None:
+    """Check ``hold`` repeatedly for ``seconds``. Return the confirmed interval, or None if there is none."""
     held, end = None, time.monotonic() + seconds
     while True:
         now = time.monotonic()

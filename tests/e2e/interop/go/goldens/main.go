@@ -52,7 +52,7 @@ func main() {
 	}
 }
 
-// What raft.encodePeers, which is not exported, does.
+// encodePeers reimplements the unexported raft.encodePeers.
 func encodePeers(configuration raft.Configuration, transport raft.Transport) []byte {
 	peers := [][]byte{}
 	for _, server := range configuration.Servers {

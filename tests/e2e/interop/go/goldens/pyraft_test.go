@@ -29,7 +29,7 @@ func TestGoldenFilesAreWhatThisProgramPrints(t *testing.T) {
 	}
 }
 
-// Lines "name hex" in the file that the environment variable names.
+// fromPython parses the "name hex" lines of the file named by the environment variable.
 func fromPython(t *testing.T, variable string) map[string][]byte {
 	path := os.Getenv(variable)
 	if path == "" {
@@ -82,7 +82,7 @@ func TestGoReadsWhatPythonWritesForTCP(t *testing.T) {
 			t.Errorf("%s was not written", message.name)
 			continue
 		}
-		// As NetworkTransport does.
+		// Decode with the same handle as NetworkTransport.
 		if err := codec.NewDecoder(bytes.NewReader(data), &codec.MsgpackHandle{}).Decode(message.empty); err != nil {
 			t.Errorf("%s: %v", message.name, err)
 		} else if !reflect.DeepEqual(message.empty, message.value) {

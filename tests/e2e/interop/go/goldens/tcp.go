@@ -17,7 +17,7 @@ const tcpHeader = `# Bytes of the TCP transport's messages with every field fill
 # github.com/hashicorp/raft v1.7.3, github.com/hashicorp/go-msgpack/v2 v2.1.2
 # Each line: name, hexadecimal bytes: of a request without the byte of its type, of an answer without its error.`
 
-// A message, and an empty one of its type to decode into.
+// tcpMessage pairs a message with an empty value of its type to decode into.
 type tcpMessage struct {
 	name  string
 	value any
@@ -80,7 +80,7 @@ func tcpMessages() []tcpMessage {
 
 func encoded(value any) []byte {
 	var out bytes.Buffer
-	// As NetworkTransport does by default.
+	// This is NetworkTransport's default handle.
 	handle := &codec.MsgpackHandle{BasicHandle: codec.BasicHandle{TimeNotBuiltin: true}}
 	if err := codec.NewEncoder(&out, handle).Encode(value); err != nil {
 		panic(err)

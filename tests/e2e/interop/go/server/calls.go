@@ -8,7 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// call sends one request of any content to another server, as no sound server would, and returns the response.
+// call sends an arbitrary, possibly invalid request to another server and returns the response.
 func call(s *server, a arguments) (interface{}, error) {
 	id, address := raft.ServerID(a.ID), raft.ServerAddress(a.Address)
 	switch a.Kind {
@@ -50,7 +50,7 @@ func answered(text json.RawMessage, request, response interface{}, send func() e
 	return response, nil
 }
 
-// encodeConfiguration returns the bytes of a configuration, as they stand in entries and snapshots.
+// encodeConfiguration returns a configuration in the encoding used in log entries and snapshots.
 func encodeConfiguration(_ *server, a arguments) (interface{}, error) {
 	return raft.EncodeConfiguration(configuration(a.Servers)), nil
 }

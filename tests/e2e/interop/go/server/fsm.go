@@ -12,9 +12,9 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// chain keeps every command with its extensions in order, and a digest over all of them: the same
-// state machine as Chain in tests/e2e/interop/server.py.  A snapshot holds each behind its length in four
-// bytes, big-endian.
+// chain stores every command with its extensions, and a running digest of them. It mirrors Chain in
+// tests/e2e/interop/server.py. In a snapshot, each command is prefixed with its length as a 4-byte
+// big-endian integer.
 type chain struct {
 	mutex    sync.Mutex
 	index    uint64

@@ -1,12 +1,12 @@
-// A hashicorp/raft server for the tests of tests/e2e/interop: its settings are the argument, in JSON; it
-// takes orders on standard input, one JSON object a line, and answers on standard output in whatever
-// order they are done:
+// A hashicorp/raft server for the tests in tests/e2e/interop. Its argument is a JSON object of settings.
+// It reads requests from standard input, one JSON object per line, and writes responses to standard
+// output in order of completion:
 //
 //	{"n": 7, "do": "apply", "with": {"prefix": "a", "size": 1}}
 //	{"n": 7, "ok": {"index": 4, "response": 1}}
 //	{"n": 7, "error": "node is not the leader", "outcome": "refused"}
 //
-// It ends when its standard input does.
+// The server exits when standard input is closed.
 package main
 
 import (

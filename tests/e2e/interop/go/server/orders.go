@@ -11,7 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// orders are what the tests may ask of a server, by name; tests/e2e/interop/server.py has the same.
+// orders maps request names to their handlers. tests/e2e/interop/server.py implements the same requests.
 var orders = map[string]func(*server, arguments) (interface{}, error){
 	"bootstrap":    bootstrap,
 	"status":       status,
@@ -28,7 +28,7 @@ var orders = map[string]func(*server, arguments) (interface{}, error){
 	"transfer":     transfer,
 	"commands":     commands,
 	"shutdown":     shutdown,
-	// For the Go server alone:
+	// Only the Go server implements these:
 	"call":                 call,
 	"encode_configuration": encodeConfiguration,
 }
@@ -40,7 +40,7 @@ type arguments struct {
 	Prefix  string   `json:"prefix"`
 	Size    int      `json:"size"`
 	Count   int      `json:"count"`
-	// Beside the command: what other libraries keep there.
+	// Extensions is stored in Log.Extensions, which libraries such as go-raftchunking use.
 	Extensions string `json:"extensions"`
 
 	Kind    string          `json:"kind"`
@@ -54,8 +54,8 @@ type member struct {
 	Suffrage string `json:"suffrage"` // Voter, Nonvoter
 }
 
-// patience bounds what waits for room in a queue; the tests have their own for the rest.
-const patience = 20 * time.Second
+// enqueueTimeout limits how long an operation waits to be enqueued. The tests apply their own overall timeouts.
+const enqueueTimeout = 20 * time.Second
 
 func bootstrap(s *server, a arguments) (interface{}, error) {
 	return nil, s.raft.BootstrapCluster(configuration(a.Servers)).Error()
@@ -94,22 +94,22 @@ func status(s *server, _ arguments) (interface{}, error) {
 	}, nil
 }
 
-// apply has one command of a.Size bytes applied, which begins with a.Prefix as far as that fits.
+// apply applies one command that consists of a.Prefix, truncated or padded to a.Size bytes.
 func apply(s *server, a arguments) (interface{}, error) {
 	command := make([]byte, a.Size)
 	copy(command, a.Prefix)
-	future := s.raft.ApplyLog(raft.Log{Data: command, Extensions: []byte(a.Extensions)}, patience)
+	future := s.raft.ApplyLog(raft.Log{Data: command, Extensions: []byte(a.Extensions)}, enqueueTimeout)
 	if err := future.Error(); err != nil {
 		return nil, err
 	}
 	return map[string]interface{}{"index": future.Index(), "response": future.Response()}, nil
 }
 
-// write has the commands Prefix0, Prefix1, … applied without waiting in between, and says how many were.
+// write submits the commands Prefix0, Prefix1, … without waiting in between, and returns how many succeeded.
 func write(s *server, a arguments) (interface{}, error) {
 	futures := make([]raft.ApplyFuture, a.Count)
 	for i := range futures {
-		futures[i] = s.raft.Apply([]byte(fmt.Sprintf("%s%d", a.Prefix, i)), patience)
+		futures[i] = s.raft.Apply([]byte(fmt.Sprintf("%s%d", a.Prefix, i)), enqueueTimeout)
 	}
 	acknowledged := 0
 	var last error
@@ -127,7 +127,7 @@ func write(s *server, a arguments) (interface{}, error) {
 }
 
 func barrier(s *server, _ arguments) (interface{}, error) {
-	return nil, s.raft.Barrier(patience).Error()
+	return nil, s.raft.Barrier(enqueueTimeout).Error()
 }
 
 func verify(s *server, _ arguments) (interface{}, error) {
@@ -146,26 +146,26 @@ func snapshot(s *server, _ arguments) (interface{}, error) {
 	return meta.Index, reader.Close()
 }
 
-// restore replaces the state of the whole cluster by one from outside, as Chain writes it.
+// restore replaces the cluster's state with a user-supplied snapshot in the format of chain.
 func restore(s *server, a arguments) (interface{}, error) {
 	meta := raft.SnapshotMeta{Version: raft.SnapshotVersionMax, Index: 1, Term: 1, Size: int64(len(a.State))}
-	return nil, s.raft.Restore(&meta, bytes.NewReader(a.State), patience)
+	return nil, s.raft.Restore(&meta, bytes.NewReader(a.State), enqueueTimeout)
 }
 
 func addVoter(s *server, a arguments) (interface{}, error) {
-	return changed(s.raft.AddVoter(raft.ServerID(a.ID), raft.ServerAddress(a.Address), 0, patience))
+	return changed(s.raft.AddVoter(raft.ServerID(a.ID), raft.ServerAddress(a.Address), 0, enqueueTimeout))
 }
 
 func addNonvoter(s *server, a arguments) (interface{}, error) {
-	return changed(s.raft.AddNonvoter(raft.ServerID(a.ID), raft.ServerAddress(a.Address), 0, patience))
+	return changed(s.raft.AddNonvoter(raft.ServerID(a.ID), raft.ServerAddress(a.Address), 0, enqueueTimeout))
 }
 
 func demote(s *server, a arguments) (interface{}, error) {
-	return changed(s.raft.DemoteVoter(raft.ServerID(a.ID), 0, patience))
+	return changed(s.raft.DemoteVoter(raft.ServerID(a.ID), 0, enqueueTimeout))
 }
 
 func remove(s *server, a arguments) (interface{}, error) {
-	return changed(s.raft.RemoveServer(raft.ServerID(a.ID), 0, patience))
+	return changed(s.raft.RemoveServer(raft.ServerID(a.ID), 0, enqueueTimeout))
 }
 
 func changed(future raft.IndexFuture) (interface{}, error) {
@@ -196,7 +196,7 @@ func shutdown(s *server, _ arguments) (interface{}, error) {
 	return nil, nil
 }
 
-// outcome says what an error means for a command: "refused" is in nobody's log, "unknown" may be applied yet.
+// outcome classifies an error: a "refused" command is in no log, and an "unknown" one may still be applied.
 func outcome(err error) string {
 	for _, refusal := range []error{raft.ErrNotLeader, raft.ErrEnqueueTimeout, raft.ErrLeadershipTransferInProgress} {
 		if errors.Is(err, refusal) {

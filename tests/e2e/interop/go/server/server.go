@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/backoff"
 )
 
-// settings of one server; durations are seconds.
+// settings configures one server. Durations are in seconds.
 type settings struct {
 	ID        string `json:"id"`
 	Bind      string `json:"bind"`
@@ -26,7 +26,7 @@ type settings struct {
 	Transport string `json:"transport"` // tcp, grpc
 	Store     string `json:"store"`     // boltdb, wal, inmem
 
-	Timeout           float64 `json:"timeout"` // of heartbeats, elections and the leader's lease
+	Timeout           float64 `json:"timeout"` // heartbeat, election and leader lease timeout
 	CommitTimeout     float64 `json:"commit_timeout"`
 	SnapshotInterval  float64 `json:"snapshot_interval"`
 	SnapshotThreshold uint64  `json:"snapshot_threshold"`
@@ -35,8 +35,8 @@ type settings struct {
 	PreVote           bool    `json:"pre_vote"`
 	Pipeline          bool    `json:"pipeline"`
 	Protocol          int     `json:"protocol"`
-	CachedLogs        int     `json:"cached_logs"` // how many entries raft.LogCache holds; 0: there is none
-	NewTimes          bool    `json:"new_times"`   // on the wire, as later versions of go-msgpack write them
+	CachedLogs        int     `json:"cached_logs"` // capacity of raft.LogCache; 0 disables the cache
+	NewTimes          bool    `json:"new_times"`   // use the time format of newer go-msgpack versions
 }
 
 type server struct {
@@ -114,7 +114,7 @@ func openTransport(s settings, logger hclog.Logger) (raft.Transport, error) {
 	}
 	switch s.Transport {
 	case "tcp":
-		inFlight := 0 // as the library chooses
+		inFlight := 0 // use the library's default
 		if !s.Pipeline {
 			inFlight = 1
 		}
@@ -133,8 +133,8 @@ func openGrpc(s settings) (raft.Transport, error) {
 	if err != nil {
 		return nil, err
 	}
-	// The library's own limit of 4 MiB for a message stays; its wait of up to two minutes before a
-	// server that was away is dialled again does not.
+	// Keep gRPC's default message limit of 4 MiB, but shorten its reconnect backoff, which by
+	// default grows to two minutes.
 	again := backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 500 * time.Millisecond}
 	manager := transport.New(raft.ServerAddress(s.Advertise), []grpc.DialOption{
 		grpc.WithInsecure(),
@@ -150,7 +150,7 @@ func seconds(s float64) time.Duration {
 	return time.Duration(s * float64(time.Second))
 }
 
-// setPreVote does so where this version of the library knows pre-votes.
+// setPreVote enables or disables pre-vote if this version of the library supports it.
 func setPreVote(config *raft.Config, on bool) {
 	disabled := reflect.ValueOf(config).Elem().FieldByName("PreVoteDisabled")
 	if disabled.IsValid() {

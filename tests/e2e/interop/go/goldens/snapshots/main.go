@@ -1,5 +1,5 @@
 // Writes snapshots with hashicorp/raft's FileSnapshotStore, or reads what another program wrote.
-// The golden folders are made by
+// Regenerate the golden directories with
 //
 //	cd tests/e2e/interop/go/goldens && go run ./snapshots write ../../../../unit/snapshots/golden
 //
@@ -39,7 +39,7 @@ var snapshots = []snapshot{
 	}}, math.MaxUint64 - 1, counted(3000)},
 }
 
-// counted returns n bytes, none of which is predictable from its neighbours alone.
+// counted returns n bytes of deterministic test data that cannot be predicted from adjacent bytes alone.
 func counted(n int) []byte {
 	state := make([]byte, n)
 	for i := range state {
