@@ -1,4 +1,4 @@
-"""Programs that ask each other over the connections of their servers."""
+"""Tests for application requests sent over the servers' Raft connections."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def cluster(request):
 
 
 def pair(cluster):
-    """A follower and its leader, which both know each other."""
+    """Return a follower, its leader and the leader's ID, once the follower knows the leader."""
     leader = cluster.leader()
     (follower,) = cluster.followers(leader)
     eventually(lambda: follower.raft.leader_id == leader.id, "it knows its leader")
@@ -41,7 +41,7 @@ def ask(raft, id, request=b"?", timeout=PATIENCE):
     return raft.ask(id, request, timeout).result(PATIENCE)
 
 
-def test_bytes_go_there_and_bytes_come_back(cluster):
+def test_request_and_response_bytes_round_trip(cluster):
     follower, leader, id = pair(cluster)
     leader.answer_with(lambda request: request[::-1])
     assert ask(follower, id, b"\x00abc\xff") == b"\xffcba\x00"
@@ -50,19 +50,19 @@ def test_bytes_go_there_and_bytes_come_back(cluster):
     assert ask(follower, id, large) == large[::-1]
 
 
-def test_the_program_may_answer_later_and_may_wait_for_its_own_server(cluster):
+def test_handler_may_return_future_or_wait_for_its_own_server(cluster):
     follower, leader, id = pair(cluster)
     leader.answer_with(lambda request: str(leader.apply(request).result(PATIENCE)).encode())
     assert ask(follower, id, b"one") == b"1"
-    later = [leader.ask(id, b"", PATIENCE)]  # any future of bytes will do
+    later = [leader.ask(id, b"", PATIENCE)]  # any future that resolves to bytes works
     later[0].result(PATIENCE)
     leader.answer_with(lambda request: later[0])
     assert ask(follower, id) == b""
 
 
-def test_who_has_no_answer_says_why(cluster):
+def test_failed_request_reports_reason(cluster):
     follower, leader, id = pair(cluster)
-    assert ask(follower, id, b"") == b""  # somebody is there
+    assert ask(follower, id, b"") == b""  # an empty request only checks that the peer is reachable
     with pytest.raises(NotDeliveredError, match="answer_with"):
         ask(follower, id)
     with pytest.raises(NotDeliveredError, match="'n9' is not a member"):
@@ -70,7 +70,7 @@ def test_who_has_no_answer_says_why(cluster):
     leader.answer_with(lambda request: 1 / 0)
     with pytest.raises(TransportError, match="division by zero") as failed:
         ask(follower, id)
-    assert not isinstance(failed.value, NotDeliveredError)  # it was heard
+    assert not isinstance(failed.value, NotDeliveredError)  # the request was delivered
     leader.answer_with(lambda request: "text")
     with pytest.raises(TransportError, match="must return bytes, got str"):
         ask(follower, id)
@@ -82,7 +82,7 @@ def test_who_has_no_answer_says_why(cluster):
         ask(follower, id)
 
 
-def test_a_question_ends_at_its_deadline_and_only_so_many_are_under_way(cluster):
+def test_request_times_out_and_in_flight_requests_are_limited(cluster):
     follower, leader, id = pair(cluster)
     gate, inside = threading.Event(), threading.Semaphore(0)
 
@@ -100,17 +100,17 @@ def test_a_question_ends_at_its_deadline_and_only_so_many_are_under_way(cluster)
     try:
         with pytest.raises(NotDeliveredError, match="32 application requests"):
             ask(follower, id)
-        leader.verify_leader().result(PATIENCE)  # raft's own calls find room
+        leader.verify_leader().result(PATIENCE)  # Raft's own RPCs are not subject to the limit
     finally:
         gate.set()
     answers = [future.exception(PATIENCE) or future.result() for future in waiting]
     refused = [answer for answer in answers if isinstance(answer, NotDeliveredError)]
-    assert len(refused) <= 1  # for the place of the one that gave up, if that is not known there yet
+    assert len(refused) <= 1  # the timed-out request may still hold a slot
     assert {a for a in answers if isinstance(a, bytes)} <= {b"%d" % number for number in range(32)}
     assert len(answers) - len(refused) >= 31
 
 
-def test_who_has_gone_was_not_asked_and_waiting_questions_end_with_a_server(cluster):
+def test_shutdown_fails_pending_requests_and_later_ones_are_not_delivered(cluster):
     follower, leader, id = pair(cluster)
     gate, inside = threading.Event(), threading.Event()
 
@@ -134,7 +134,7 @@ def test_who_has_gone_was_not_asked_and_waiting_questions_end_with_a_server(clus
         ask(leader, "n1")
 
 
-def test_a_program_that_shuts_its_server_down_while_it_answers_is_told(cluster):
+def test_shutdown_from_handler_raises_would_deadlock(cluster):
     follower, leader, id = pair(cluster)
 
     def end(request):
@@ -146,7 +146,7 @@ def test_a_program_that_shuts_its_server_down_while_it_answers_is_told(cluster):
     assert ask(follower, id) == b"told"
 
 
-def test_a_program_that_does_not_answer_holds_the_end_up_no_longer_than_the_grace():
+def test_blocked_handler_delays_shutdown_only_until_timeout():
     gate, inside = threading.Event(), threading.Event()
 
     def think(request):
@@ -167,7 +167,7 @@ def test_a_program_that_does_not_answer_holds_the_end_up_no_longer_than_the_grac
         gate.set()
 
 
-def test_a_transport_of_the_users_own_goes_on_working_without_questions():
+def test_custom_transport_without_app_requests_still_works():
     class Plain(InmemTransport):
         carries_questions = False
 
@@ -178,7 +178,7 @@ def test_a_transport_of_the_users_own_goes_on_working_without_questions():
             ask(cluster.leader().raft, "n1")
 
 
-def test_what_is_no_question_is_refused_at_once():
+def test_invalid_request_arguments_are_rejected_immediately():
     with Cluster(("n1",)) as cluster:
         raft = cluster.start().leader().raft
         with pytest.raises(TypeError, match="must be bytes, got str"):
@@ -192,14 +192,14 @@ def test_what_is_no_question_is_refused_at_once():
             raft.answer_with("text")
 
 
-def test_a_server_of_go_over_grpc_does_not_know_questions():
+def test_go_server_over_grpc_does_not_support_app_requests():
     from concurrent.futures import ThreadPoolExecutor
 
     import grpc
 
     votes = {"RequestVote": grpc.unary_unary_rpc_method_handler(lambda vote, context: b"")}
     handlers = [grpc.method_handlers_generic_handler("RaftTransport", votes)]
-    go = grpc.server(ThreadPoolExecutor(1), handlers)  # it knows none of our own calls
+    go = grpc.server(ThreadPoolExecutor(1), handlers)  # serves none of the pyraft-specific RPCs
     address = f"127.0.0.1:{go.add_insecure_port('127.0.0.1:0')}"
     go.start()
     with Cluster(("n1",), over_grpc=True) as cluster:

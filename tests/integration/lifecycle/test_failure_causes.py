@@ -1,4 +1,4 @@
-"""A server that stopped by itself says why in every exception that it raises or sets afterwards."""
+"""Tests that a failed server includes the cause in every exception that it raises or sets afterward."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ LATER = {
 
 
 @pytest.mark.parametrize("die", [failed_state_machine, full_disk])
-def test_whatever_is_asked_of_a_server_that_died_names_the_reason(die):
+def test_every_call_on_failed_server_reports_cause(die):
     raft, why = die()
     under_way = raft.apply(b"1")
     assert raft.wait_stopped(PATIENCE)
@@ -74,7 +74,7 @@ def test_whatever_is_asked_of_a_server_that_died_names_the_reason(die):
         raft.start()
 
 
-def test_a_server_that_was_shut_down_names_no_reason():
+def test_error_after_clean_shutdown_has_no_cause():
     with alone(Recorder()) as raft:
         raft.wait_for_leader(PATIENCE)
 

@@ -1,4 +1,4 @@
-"""A program forks while it has a server: nothing that happens in the child touches the parent."""
+"""Tests that a child forked from a process with a server cannot affect the parent."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def status_of(child):
 
 
 def run(program, directory):
-    """Run ``program`` in an interpreter of its own; return what it printed."""
+    """Run ``program`` in a new interpreter and return its output."""
     done = subprocess.run(
         [sys.executable, "-c", PRELUDE + program, str(directory)], capture_output=True, text=True, timeout=100
     )
@@ -46,7 +46,7 @@ def run(program, directory):
     ["InmemTransport(InmemNetwork(), 'n1')", "GrpcTransport('127.0.0.1:0')", "TcpTransport('127.0.0.1:0')"],
     ids=["in memory", "gRPC", "TCP"],
 )
-def test_children_that_end_before_and_after_the_start_do_the_parent_no_harm(tmp_path, transport):
+def test_child_exit_before_or_after_start_does_not_affect_parent(tmp_path, transport):
     program = f"""
 transport = {transport}
 def fork():
@@ -73,8 +73,8 @@ with open_server() as raft:
     assert run(program, tmp_path) == "5\n6\n"
 
 
-def test_a_child_leaves_a_with_block_as_it_would_without_a_server(tmp_path):
-    """With its exit status, its own exception, or at the block's end."""
+def test_child_exits_with_block_as_it_would_without_server(tmp_path):
+    """The child leaves the block through ``sys.exit``, through its own exception, or by reaching the end."""
     program = """
 def leave(how):
     if how == "status": sys.exit(3)
@@ -112,8 +112,8 @@ for how in ("status", "exception", "end"):
     assert run(program, tmp_path) == expected
 
 
-def test_a_child_whose_parent_has_ended_opens_the_directory_anew(tmp_path):
-    """A daemon that forks into the background after it has opened its server."""
+def test_child_can_reopen_directory_after_parent_exits(tmp_path):
+    """This is a daemon that forks into the background after opening its server."""
     program = """
 raft = open_server()
 reading, writing = os.pipe()
@@ -128,7 +128,7 @@ with open_server() as raft:
     assert run(program, tmp_path) == "applied 1\n"
 
 
-def test_the_end_of_a_child_takes_no_readers_place_in_the_store(tmp_path):
+def test_child_exit_does_not_release_lmdb_reader_slot_of_parent(tmp_path):
     program = """
 store = LMDBStore(sys.argv[1])
 store.store_logs([Log(n, 1, data=bytes(70_000)) for n in range(1, 4)])

@@ -1,4 +1,4 @@
-"""State machines that raise, return nonsense, or fail because of the server they run on."""
+"""Tests for state machines that raise, return invalid results, or fail for reasons local to one server."""
 
 import errno
 import os
@@ -10,7 +10,7 @@ from tests.support.clusters import PATIENCE, Cluster, Recorder, alone, eventuall
 
 
 class Picky(Recorder):
-    """Refuses some commands, on every server alike."""
+    """An FSM that rejects the same commands on every server."""
 
     def apply(self, log):
         if log.data.startswith(b"bad"):
@@ -18,7 +18,7 @@ class Picky(Recorder):
         return super().apply(log)
 
 
-def test_what_an_fsm_raises_is_that_commands_result_and_the_log_goes_on_everywhere():
+def test_fsm_exception_is_command_result_and_all_servers_continue():
     with Cluster(fsm=Picky) as cluster:
         leader = cluster.start().leader()
         futures = [leader.raft.apply(command) for command in (b"1", b"bad 2", b"3", b"bad 4", b"5")]
@@ -37,7 +37,7 @@ def test_what_an_fsm_raises_is_that_commands_result_and_the_log_goes_on_everywhe
 
 
 class OnlyHere(Recorder):
-    """Fails at one command, with what it is told to fail with; ``mended`` ends that."""
+    """An FSM that raises ``failure``, if it is set, for one specific command."""
 
     failure: BaseException | None = None
 
@@ -59,7 +59,7 @@ FATAL = [
 
 @pytest.mark.parametrize("failure", FATAL, ids=repr)
 @pytest.mark.parametrize("where", ["leader", "follower"])
-def test_a_failure_that_depends_on_the_server_stops_it_and_the_others_go_on(where, failure):
+def test_server_local_fsm_failure_stops_only_that_server(where, failure):
     with leaves_no_thread(), Cluster(fsm=OnlyHere) as cluster:
         leader = cluster.start().leader()
         cluster.write(3)
@@ -80,21 +80,21 @@ def test_a_failure_that_depends_on_the_server_stops_it_and_the_others_go_on(wher
         assert b"behind" not in victim.fsm.applied
         if where == "leader":
             assert future.exception(timeout=PATIENCE) is stopped
-            # Committed or not, nobody here knows what became of it.
+            # The outcome of this command is unknown; it may or may not be committed.
             assert behind.exception(timeout=PATIENCE) is not None
         else:
             future.result(timeout=PATIENCE)
         victim.raft.shutdown().result(timeout=PATIENCE)
         cluster.write(3, among=[id for id in cluster.members if id != victim.id])
 
-        # Mended (a new FSM without the failure) it applies the entry anew.
+        # After a restart with a new FSM that does not fail, the server applies the entry again.
         cluster.start(victim.id)
         cluster.check_nothing_lost()
         eventually(lambda: b"fatal" in victim.fsm.applied, "the entry was applied after all")
 
 
 @pytest.mark.parametrize("fatal", [True, False], ids=["fatal", "not fatal"])
-def test_is_fatal_decides(fatal):
+def test_is_fatal_decides_whether_server_stops(fatal):
     class Deciding(OnlyHere):
         def is_fatal(self, error):
             return fatal
@@ -114,7 +114,7 @@ def test_is_fatal_decides(fatal):
     raft.shutdown().result(timeout=PATIENCE)
 
 
-def test_an_is_fatal_that_raises_stops_the_server():
+def test_exception_in_is_fatal_stops_server():
     class Confused(OnlyHere):
         def is_fatal(self, error):
             raise RuntimeError("is_fatal itself")
@@ -146,7 +146,7 @@ class Batching(BatchingFSM):
         pass
 
 
-def test_a_batch_may_contain_errors_as_values():
+def test_batch_results_may_contain_exceptions():
     fsm = Batching(lambda logs: [LookupError(log.data) if log.data == b"bad" else log.data for log in logs])
     raft = alone(fsm)
     futures = [raft.apply(command) for command in (b"1", b"bad", b"3")]
@@ -174,7 +174,7 @@ BAD_BATCHES = {
 
 
 @pytest.mark.parametrize("kind", BAD_BATCHES)
-def test_a_batch_that_cannot_be_believed_stops_the_server(kind):
+def test_invalid_batch_result_stops_server(kind):
     batch, words = BAD_BATCHES[kind]
     raft = alone(Batching(batch))
     future = raft.apply(b"x")
@@ -188,7 +188,7 @@ def test_a_batch_that_cannot_be_believed_stops_the_server(kind):
     raft.shutdown().result(timeout=PATIENCE)
 
 
-def test_a_configuration_store_that_raises_stops_the_server():
+def test_exception_in_store_configuration_stops_server():
     class Failing(Recorder, ConfigurationStore):
         def store_configuration(self, index, configuration):
             raise ValueError("mine")

@@ -1,4 +1,6 @@
-"""A program gives a server a state machine that another server has, or had: its commands would count twice."""
+"""Tests for the warning about a state machine that another server uses or used, which would apply commands
+twice.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ class Nothing(FSM):
 
 @pytest.fixture
 def start(tmp_path):
-    """Open a server that is a cluster by itself."""
+    """A function that opens a single-server cluster."""
 
     def start(fsm, id="n1"):
         transport = InmemTransport(InmemNetwork(), f"{id}:1")
@@ -58,7 +60,7 @@ def add_five(raft):
 
 @pytest.fixture
 def warned(caplog):
-    """What was said about state machines since the last look."""
+    """A function that returns the state machine warnings logged since its last call."""
 
     def warned():
         said = [
@@ -71,7 +73,7 @@ def warned(caplog):
 
 
 @pytest.mark.parametrize("wrap", [lambda fsm: fsm, Sessions])
-def test_a_server_that_is_opened_again_wants_a_new_state_machine(start, warned, wrap):
+def test_reopening_server_with_used_fsm_logs_warning(start, warned, wrap):
     old = Counter()
     with start(wrap(old)) as raft:
         assert add_five(raft) == 5
@@ -86,7 +88,7 @@ def test_a_server_that_is_opened_again_wants_a_new_state_machine(start, warned, 
     assert warned() == []
 
 
-def test_a_program_may_set_its_state_machine_back_by_itself(start):
+def test_application_may_reset_its_fsm_itself(start):
     fsm = Counter()
     with start(fsm) as raft:
         add_five(raft)
@@ -95,7 +97,7 @@ def test_a_program_may_set_its_state_machine_back_by_itself(start):
         assert add_five(raft) == 10
 
 
-def test_an_old_state_machine_will_do_where_a_snapshot_replaces_its_state(start, warned):
+def test_used_fsm_is_accepted_if_snapshot_replaces_its_state(start, warned):
     old = Counter()
     with start(old) as raft:
         add_five(raft)
@@ -106,7 +108,7 @@ def test_an_old_state_machine_will_do_where_a_snapshot_replaces_its_state(start,
     assert warned() == []
 
 
-def test_a_start_before_any_command_may_be_repeated_with_the_same_one(start, warned):
+def test_fsm_that_applied_no_commands_can_be_reused(start, warned):
     fsm = Counter()
     start(fsm).shutdown().result(PATIENCE)
     with start(fsm) as raft:
@@ -117,7 +119,7 @@ def test_a_start_before_any_command_may_be_repeated_with_the_same_one(start, war
     assert warned() == []
 
 
-def test_two_servers_want_two_state_machines(start, warned):
+def test_sharing_fsm_between_servers_logs_warning(start, warned):
     fsm = Counter()
     with start(fsm) as raft:
         assert add_five(raft) == 5
@@ -128,7 +130,7 @@ def test_two_servers_want_two_state_machines(start, warned):
             assert "Create a separate instance for each server" in said
 
 
-def test_a_state_machine_without_a_state_may_serve_several(start, warned):
+def test_stateless_fsm_can_be_shared(start, warned):
     fsm = Nothing()
     with start(fsm) as one, start(fsm, "n2") as other:
         assert add_five(one) == add_five(other) == b"5"

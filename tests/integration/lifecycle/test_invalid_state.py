@@ -1,7 +1,7 @@
-"""Calls at the wrong moment or in the wrong place: an error at once, never a hang, and the server goes on.
+"""Tests that a call at the wrong time or on the wrong thread fails immediately and leaves the server running.
 
-Before start, after shutdown, in a forked child, inside the FSM or a callback, where an
-asyncio loop runs, and while the queue of commands is full.
+Covers calls before start, after shutdown, in a forked child, inside the FSM or a callback, on an asyncio
+loop, and while the proposal queue is full.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTra
 from tests.support.clusters import ALONE, PATIENCE, Cluster, Gated, Recorder, alone, config, eventually
 
 AT_ONCE = 2.0
-"""Seconds.  What must not wait may be delayed by a busy machine, but not by this much."""
+"""Upper bound, in seconds, for a call that must not block. It allows for a busy machine."""
 
 
 def not_started(id="n1", transport=None, **changes):
@@ -72,7 +72,7 @@ PROPERTIES = [
 
 
 def outcome(call, raft):
-    """The error of ``call``, wherever it shows: raised at once or in the future."""
+    """Return the error of ``call``, whether it is raised directly or set on the future."""
     try:
         future = call(raft)
     except RaftError as error:
@@ -84,7 +84,7 @@ def outcome(call, raft):
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_before_start_every_call_says_to_start_first(name):
+def test_every_call_before_start_raises_not_started(name):
     raft = not_started()
 
     with pytest.raises(NotStartedError) as refused:
@@ -97,7 +97,7 @@ def test_before_start_every_call_says_to_start_first(name):
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_after_shutdown_every_call_fails_at_once(name):
+def test_every_call_after_shutdown_fails_immediately(name):
     raft = alone()
     raft.shutdown().result(timeout=PATIENCE)
 
@@ -111,7 +111,7 @@ def test_after_shutdown_every_call_fails_at_once(name):
     assert "open it again" in str(error)
 
 
-def test_what_is_known_can_be_asked_at_any_time():
+def test_properties_and_stats_are_readable_in_every_state():
     raft = not_started()
     for when in ("before start", "running", "after shutdown"):
         for name in PROPERTIES:
@@ -127,7 +127,7 @@ def test_what_is_known_can_be_asked_at_any_time():
     assert raft.wait_stopped(timeout=0)
 
 
-def test_starting_twice_is_harmless_and_starting_after_shutdown_is_refused():
+def test_second_start_is_harmless_and_start_after_shutdown_is_rejected():
     raft = alone()
     raft.start()
     assert raft.apply(b"x").result(timeout=PATIENCE) == 1
@@ -145,7 +145,7 @@ def test_starting_twice_is_harmless_and_starting_after_shutdown_is_refused():
     ],
     ids=["inmem", "tcp", "grpc"],
 )
-def test_a_second_server_does_not_get_the_transport_of_the_first_which_goes_on(make, tmp_path):
+def test_transport_in_use_is_rejected_and_first_server_continues(make, tmp_path):
     transport = make()
     address = transport.local_address
     first = not_started("n1", transport)
@@ -164,10 +164,10 @@ def test_a_second_server_does_not_get_the_transport_of_the_first_which_goes_on(m
     assert transport.in_use_by is None
 
 
-# -- waiting that runs out ---------------------------------------------------------------------------
+# -- timeouts --
 
 
-def test_a_wait_that_runs_out_changes_nothing_and_the_command_goes_on():
+def test_timed_out_wait_does_not_cancel_command():
     fsm = Gated()
     raft = alone(fsm)
     future = raft.apply(b"slow")
@@ -188,7 +188,7 @@ def test_a_wait_that_runs_out_changes_nothing_and_the_command_goes_on():
     raft.shutdown().result(timeout=PATIENCE)
 
 
-def test_waiting_for_a_leader_that_cannot_come_says_who_is_needed():
+def test_wait_for_leader_timeout_names_required_voters():
     with Cluster() as cluster:
         cluster.start("n1")
         with pytest.raises(TimeoutError) as ran_out:
@@ -204,7 +204,7 @@ def test_waiting_for_a_leader_that_cannot_come_says_who_is_needed():
         cluster.members["n1"].raft.wait_for_leader(timeout=PATIENCE)
 
 
-# -- timeouts that no clock can count, and those that are none -------------------------------------------
+# -- very large and invalid timeouts --
 
 
 def restore_nothing(raft, timeout):
@@ -227,7 +227,7 @@ TIMED_CALLS = {
 @pytest.mark.parametrize(
     "timeout", [math.inf, sys.maxsize, 1e10, 10**400], ids=["inf", "maxsize", "1e10", "10**400"]
 )
-def test_a_timeout_of_ages_is_as_good_as_none(timeout):
+def test_huge_timeout_behaves_like_no_timeout(timeout):
     with Cluster(["n1"], settings=config(ALONE), make_snapshots=InmemSnapshotStore) as cluster:
         raft = cluster.start().leader().raft
 
@@ -241,7 +241,7 @@ def test_a_timeout_of_ages_is_as_good_as_none(timeout):
 
 
 @pytest.mark.parametrize("timeout", [math.nan, "5", True], ids=repr)
-def test_a_timeout_that_is_no_number_is_refused_on_the_callers_thread(timeout):
+def test_non_numeric_timeout_is_rejected_on_calling_thread(timeout):
     raft = alone()
 
     for call in TIMED_CALLS.values():
@@ -254,13 +254,13 @@ def test_a_timeout_that_is_no_number_is_refused_on_the_callers_thread(timeout):
     raft.shutdown().result(timeout=PATIENCE)
 
 
-# -- the queue of commands is full ---------------------------------------------------------------------
+# -- full proposal queue --
 
 
 class Stuck:
-    """A leader that takes no command for the time being, with a queue that is full.
+    """A leader whose proposal queue is full, so that it accepts no more commands.
 
-    One entry may be ahead of the FSM, the FSM stands in it, and the queue takes two more.
+    Only one entry may be ahead of the FSM. The FSM is blocked on that entry, and the queue holds two more.
     """
 
     def __init__(self):
@@ -279,7 +279,7 @@ class Stuck:
         self.raft.shutdown().result(timeout=PATIENCE)
 
 
-def test_a_full_queue_makes_apply_wait_for_its_timeout_and_no_longer():
+def test_apply_on_full_queue_waits_until_its_timeout():
     stuck = Stuck()
 
     error = stuck.raft.apply(b"one too many", timeout=0.05).exception(timeout=0)
@@ -292,7 +292,7 @@ def test_a_full_queue_makes_apply_wait_for_its_timeout_and_no_longer():
     stuck.finish()
 
 
-def test_a_thread_that_waits_for_room_gets_in_once_there_is_room():
+def test_blocked_apply_proceeds_once_queue_has_capacity():
     stuck = Stuck()
     got = concurrent.futures.ThreadPoolExecutor(1).submit(stuck.raft.apply, b"patient", None)
     eventually(lambda: stuck.raft._proposals._waiting, "it waits for room")
@@ -303,7 +303,7 @@ def test_a_thread_that_waits_for_room_gets_in_once_there_is_room():
     stuck.finish(b"patient")
 
 
-def test_a_thread_that_waits_for_room_is_told_of_the_shutdown():
+def test_blocked_apply_fails_on_shutdown():
     stuck = Stuck()
     got = concurrent.futures.ThreadPoolExecutor(1).submit(stuck.raft.apply, b"too late", None)
     eventually(lambda: stuck.raft._proposals._waiting, "it waits for room")
@@ -317,8 +317,8 @@ def test_a_thread_that_waits_for_room_is_told_of_the_shutdown():
     stopped.result(timeout=PATIENCE)
 
 
-def test_a_callback_that_applies_while_the_queue_is_full_is_refused_at_once():
-    """It runs on the FSM thread; were it to wait for room, the FSM could never make any."""
+def test_apply_from_callback_on_full_queue_fails_immediately():
+    """The callback runs on the FSM thread, so waiting for capacity would prevent the queue from draining."""
     stuck = Stuck()
     seen = []
 
@@ -328,7 +328,7 @@ def test_a_callback_that_applies_while_the_queue_is_full_is_refused_at_once():
             future = stuck.raft.apply(b"again %d" % n, timeout=None)
             seen.append((time.monotonic() - began, future.done() and future.exception()))
 
-    # While this callback runs, the queue is as full as it was.
+    # The queue stays full while this callback runs.
     stuck.futures[0].add_done_callback(again)
     stuck.fsm.gate.set()
     eventually(lambda: len(seen) == 3, "the callback came back")
@@ -341,7 +341,7 @@ def test_a_callback_that_applies_while_the_queue_is_full_is_refused_at_once():
     stuck.finish()
 
 
-def test_a_callback_may_apply_while_there_is_room():
+def test_callback_may_apply_while_queue_has_capacity():
     fsm = Recorder()
     raft = alone(fsm)
     chained = []
@@ -353,7 +353,7 @@ def test_a_callback_may_apply_while_there_is_room():
     raft.shutdown().result(timeout=PATIENCE)
 
 
-def test_where_an_asyncio_loop_runs_a_full_queue_is_refused_at_once():
+def test_apply_on_asyncio_loop_with_full_queue_fails_immediately():
     stuck = Stuck()
 
     async def client():
@@ -371,7 +371,7 @@ def test_where_an_asyncio_loop_runs_a_full_queue_is_refused_at_once():
 # -- asyncio -------------------------------------------------------------------------------------------
 
 
-def test_awaiting_apply_gives_what_the_fsm_returned_or_raises_what_it_raised():
+def test_awaiting_apply_returns_fsm_result_or_raises_its_exception():
     class Picky(Recorder):
         def apply(self, log):
             if log.data == b"bad":
@@ -387,7 +387,7 @@ def test_awaiting_apply_gives_what_the_fsm_returned_or_raises_what_it_raised():
         assert sorted([await done, *others]) == list(range(2, 23))
         with pytest.raises(KeyError):
             await raft.apply(b"bad")
-        assert await done == 2  # once more
+        assert await done == 2  # a future can be awaited again
 
     asyncio.run(client())
     raft.shutdown().result(timeout=PATIENCE)
@@ -397,7 +397,7 @@ async def _await(future):
     return await future
 
 
-def test_a_cancelled_await_changes_nothing_and_the_command_goes_on():
+def test_canceled_await_does_not_cancel_command():
     fsm = Gated()
     raft = alone(fsm)
 
@@ -413,7 +413,7 @@ def test_a_cancelled_await_changes_nothing_and_the_command_goes_on():
     raft.shutdown().result(timeout=PATIENCE)
 
 
-def test_blocking_calls_where_a_loop_runs_are_refused_and_awaiting_works():
+def test_blocking_calls_on_asyncio_loop_are_rejected_and_await_works():
     fsm = Gated()
     raft = alone(fsm)
 
@@ -424,13 +424,13 @@ def test_blocking_calls_where_a_loop_runs_are_refused_and_awaiting_works():
                 wait()
         fsm.gate.set()
         await future
-        await raft.shutdown()  # only asks, and is awaited
+        await raft.shutdown()  # shutdown() does not block, and its future is awaitable
 
     asyncio.run(client())
     eventually(lambda: raft.state is RaftState.SHUTDOWN, "it is down")
 
 
-def test_a_loop_that_is_gone_harms_nobody():
+def test_closed_event_loop_does_not_affect_server():
     fsm = Gated()
     raft = alone(fsm)
     future = raft.apply(b"slow")
@@ -451,7 +451,7 @@ def test_a_loop_that_is_gone_harms_nobody():
 
 
 class Inside(Recorder):
-    """Does ``job`` in the middle of apply(), and returns what came of it."""
+    """An FSM that calls ``job`` inside ``apply()`` and returns its result."""
 
     job = staticmethod(lambda: None)
 
@@ -472,7 +472,7 @@ FORBIDDEN = {
 
 
 @pytest.mark.parametrize("what", FORBIDDEN)
-def test_inside_apply_waiting_raises_instead_of_deadlocking_and_the_log_goes_on(what):
+def test_waiting_inside_apply_raises_instead_of_deadlocking(what):
     fsm = Inside()
     raft = alone(fsm)
     own = concurrent.futures.Future()
@@ -493,7 +493,7 @@ def test_inside_apply_waiting_raises_instead_of_deadlocking_and_the_log_goes_on(
     raft.shutdown().result(timeout=PATIENCE)
 
 
-def test_inside_apply_a_command_may_be_proposed_without_waiting():
+def test_command_may_be_proposed_inside_apply_without_waiting():
     fsm = Inside()
     raft = alone(fsm)
     inner = []
@@ -509,7 +509,7 @@ def test_inside_apply_a_command_may_be_proposed_without_waiting():
     raft.shutdown().result(timeout=PATIENCE)
 
 
-def test_in_a_callback_of_the_notify_thread_waiting_raises():
+def test_waiting_in_callback_on_notify_thread_raises():
     store = InmemStore()
     transport = InmemTransport(InmemNetwork(), "n1.test:1")
     settings = dataclasses.replace(config(ALONE), local_id="n1")
@@ -527,13 +527,13 @@ def test_in_a_callback_of_the_notify_thread_waiting_raises():
     raft.bootstrap_cluster(Configuration((Server("n1", "n1.test:1"),))).add_done_callback(wait)
 
     eventually(lambda: len(found) == 3, "the callback came back")
-    assert type(found[0]) in (WouldDeadlockError, NotLeaderError)  # the election may not be over
+    assert type(found[0]) in (WouldDeadlockError, NotLeaderError)  # the election may still be in progress
     assert [type(error) for error in found[1:]] == [WouldDeadlockError] * 2
     assert "pyraft-n1-notify" in str(found[1])
     raft.shutdown().result(timeout=PATIENCE)
 
 
-def test_a_callback_that_raises_harms_nobody(caplog):
+def test_exception_in_callback_affects_neither_server_nor_other_callbacks(caplog):
     raft = alone()
 
     def explode(_):
@@ -641,7 +641,7 @@ OVER_GRPC = (
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.parametrize("parts", [IN_MEMORY, OVER_GRPC], ids=["in memory", "gRPC"])
-def test_in_a_forked_child_every_call_is_an_error_and_the_parent_goes_on(tmp_path, parts):
+def test_every_call_in_forked_child_fails_and_parent_continues(tmp_path, parts):
     imports, arguments = parts
     program = IN_A_CHILD.format(imports=imports, arguments=arguments)
 
@@ -656,7 +656,7 @@ def test_in_a_forked_child_every_call_is_an_error_and_the_parent_goes_on(tmp_pat
 # -- on the wrong server -------------------------------------------------------------------------------
 
 
-def test_a_follower_refuses_and_names_the_leader():
+def test_follower_rejects_commands_and_names_leader():
     with Cluster() as cluster:
         leader = cluster.start().leader()
         for follower in cluster.followers(of=leader):
@@ -668,13 +668,13 @@ def test_a_follower_refuses_and_names_the_leader():
                 assert f"send the command to {leader.id} at {leader.address}" in str(error)
 
 
-def test_commands_that_wait_for_room_are_refused_when_their_leader_steps_down():
-    """The room would come from the FSM, and on a leader without a quorum the FSM has nothing to do."""
+def test_commands_waiting_for_capacity_fail_when_leader_steps_down():
+    """Capacity is freed only as the FSM applies entries, and a leader without a quorum commits none."""
     settings = config(1.0, max_uncommitted_entries=4, max_proposals=4)
     with Cluster(settings=settings) as cluster:
         leader = cluster.start().leader()
         cluster.write()
-        cluster.lose_entries()  # heartbeats go through: it leads, and commits nothing
+        cluster.lose_entries()  # heartbeats get through, so the leader stays but commits nothing
         in_log = [leader.raft.apply(b"in the log %d" % n, timeout=PATIENCE) for n in range(4)]
         eventually(lambda: leader.raft.last_index - leader.raft.applied_index >= 4, "there is no room")
         queued = [leader.raft.apply(b"queued %d" % n, timeout=0) for n in range(4)]

@@ -1,4 +1,4 @@
-"""The years of a cluster in a minute: over gRPC, on LMDB and files, while commands are written all along."""
+"""A full cluster lifecycle test over gRPC, LMDB and file snapshots, under continuous writes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SETTINGS = {"snapshot_threshold": 50, "snapshot_interval": 0.1, "trailing_logs":
 
 
 class Writer:
-    """Writes one command after the other until it is told to stop."""
+    """A thread that writes commands one at a time until it is stopped."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -28,7 +28,7 @@ class Writer:
             self.failure = error
 
     def goes_on(self, count: int = 20) -> None:
-        """Wait until some more writes were acknowledged."""
+        """Wait until ``count`` more writes have been acknowledged."""
         target = len(self._cluster.acknowledged) + count
         eventually(
             lambda: self.failure is not None or len(self._cluster.acknowledged) >= target,
@@ -46,7 +46,7 @@ def hand_over(cluster: Cluster) -> None:
     try:
         old.raft.leadership_transfer().result(PATIENCE)
     except (NotLeaderError, TransferFailedError):
-        pass  # a busy machine may elect somebody by itself
+        pass  # a busy machine may trigger an election of its own
 
 
 def snapshot_everywhere(cluster: Cluster) -> None:
@@ -58,7 +58,7 @@ def snapshot_everywhere(cluster: Cluster) -> None:
                 pass
 
 
-def test_servers_come_and_go_and_nothing_is_lost(tmp_path):
+def test_membership_changes_and_restarts_under_writes_lose_nothing(tmp_path):
     with Cluster(root=tmp_path, settings=config(2.0, **SETTINGS), over_grpc=True) as cluster:
         cluster.start()
         cluster.leader()
@@ -85,7 +85,7 @@ def test_servers_come_and_go_and_nothing_is_lost(tmp_path):
             cluster.change(lambda raft: raft.add_voter(wiped.id, wiped.address))
             writer.goes_on()
 
-            for member in [m for m in cluster.members.values() if m.runs]:  # one after the other
+            for member in [m for m in cluster.members.values() if m.runs]:  # rolling restart
                 cluster.stop(member.id)
                 cluster.start(member.id)
                 writer.goes_on()

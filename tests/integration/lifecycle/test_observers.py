@@ -1,4 +1,4 @@
-"""What people and programs can watch: every kind of observation, ``status()`` and ``stats()``."""
+"""Tests for observers, leadership subscriptions, ``status()`` and ``stats()``."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from tests.support.nodes import (
 
 
 def watching(raft, *kinds, capacity=1000):
-    """An observer of ``kinds`` on ``raft``."""
+    """Register and return an observer of ``raft`` for the given observation types."""
     observer = Observer(lambda seen: isinstance(seen, kinds), capacity)
     raft.register_observer(observer)
     return observer
@@ -51,7 +51,7 @@ def seen(observer, count):
     return [observer.get(PATIENCE) for _ in range(count)]
 
 
-def test_every_change_of_role_is_observed_and_nothing_else_of_that_kind():
+def test_each_state_change_is_observed_once():
     with stage() as s:
         observer = watching(s.raft, RaftState)
         s.make_it_lead()
@@ -63,7 +63,7 @@ def test_every_change_of_role_is_observed_and_nothing_else_of_that_kind():
         assert list(observer) in ([], [RaftState.SHUTDOWN])
 
 
-def test_leaders_come_and_go():
+def test_leader_changes_are_observed():
     with stage() as s:
         observer = watching(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
@@ -73,7 +73,7 @@ def test_leaders_come_and_go():
         assert seen(observer, 2) == [LeaderObservation("s2", "s2"), LeaderObservation("s3", "s3")]
 
 
-def test_a_leader_that_falls_silent_is_nobodys_leader_any_more():
+def test_loss_of_silent_leader_is_observed():
     with stage(votes=False, heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3) as s:
         observer = watching(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
@@ -81,8 +81,8 @@ def test_a_leader_that_falls_silent_is_nobodys_leader_any_more():
         assert seen(observer, 2) == [LeaderObservation("s2", "s2"), LeaderObservation(None, None)]
 
 
-def test_a_vote_in_a_later_term_forgets_the_leader_of_the_one_before():
-    # Nobody stands within the minutes: the vote itself must tell.
+def test_vote_in_later_term_clears_known_leader():
+    # The long timeouts rule out an election, so only the vote can cause the observation.
     with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0) as s:
         observer = watching(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
@@ -91,7 +91,7 @@ def test_a_vote_in_a_later_term_forgets_the_leader_of_the_one_before():
         assert seen(observer, 2) == [LeaderObservation("s2", "s2"), LeaderObservation(None, None)]
 
 
-def test_a_leader_that_steps_down_is_nobodys_leader_any_more():
+def test_leader_step_down_is_observed():
     with stage() as s:
         s.make_it_lead()
         observer = watching(s.raft, LeaderObservation)
@@ -100,7 +100,7 @@ def test_a_leader_that_steps_down_is_nobodys_leader_any_more():
         assert seen(observer, 1) == [LeaderObservation(None, None)]
 
 
-def test_a_leader_tells_whom_it_begins_and_ends_to_replicate_to():
+def test_leader_reports_start_and_end_of_replication_to_peers():
     with stage(catch_up_rounds=0) as s:
         observer = watching(s.raft, PeerObservation)
         s.make_it_lead()
@@ -113,14 +113,14 @@ def test_a_leader_tells_whom_it_begins_and_ends_to_replicate_to():
         assert seen(observer, 2) == [PeerObservation(new), PeerObservation(new, removed=True)]
 
 
-def test_every_question_for_a_vote_is_observed_whatever_becomes_of_it():
+def test_every_vote_request_is_observed_regardless_of_outcome():
     with stage() as s:
         observer = watching(s.raft, RequestVoteRequest, RequestPreVoteRequest)
         asked = [
             vote_request(2, last=(1, 1)),
             pre_vote_request(3, last=(1, 1), candidate="s3"),
-            vote_request(9, last=(99, 9), candidate="s9"),  # a stranger
-            vote_request(1, last=(1, 1), candidate="s3"),  # of an older term
+            vote_request(9, last=(99, 9), candidate="s9"),  # from a non-member
+            vote_request(1, last=(1, 1), candidate="s3"),  # with a stale term
         ]
         for request in asked:
             s.s2.sends(request)
@@ -128,7 +128,7 @@ def test_every_question_for_a_vote_is_observed_whatever_becomes_of_it():
         assert seen(observer, 4) == asked
 
 
-def test_heartbeats_that_fail_and_are_answered_again():
+def test_failed_and_resumed_heartbeats_are_observed():
     with stage(heartbeat_timeout=2.0, election_timeout=30.0, leader_lease_timeout=2.0) as s:
         failed = watching(s.raft, FailedHeartbeatObservation)
         resumed = watching(s.raft, ResumedHeartbeatObservation)
@@ -144,7 +144,7 @@ def test_heartbeats_that_fail_and_are_answered_again():
         s.raft.apply(b"x").result(PATIENCE)
 
 
-def test_an_observer_that_nobody_reads_loses_the_newest_and_counts_them():
+def test_full_observer_drops_and_counts_newest_observations():
     with stage() as s:
         observer = watching(s.raft, RequestVoteRequest, capacity=2)
         later = watching(s.raft, RequestVoteRequest)
@@ -157,7 +157,7 @@ def test_an_observer_that_nobody_reads_loses_the_newest_and_counts_them():
         assert seen(observer, 2) == asked[:2]
 
 
-def test_a_filter_that_never_returns_holds_up_no_thread_of_the_server_but_the_one_for_observers():
+def test_blocked_filter_blocks_only_observer_thread():
     gate = threading.Event()
     with stage() as s:
         s.raft.register_observer(Observer(lambda seen: gate.wait(PATIENCE)))
@@ -167,7 +167,7 @@ def test_a_filter_that_never_returns_holds_up_no_thread_of_the_server_but_the_on
 
 
 @pytest.mark.parametrize("fails", [lambda seen: 1 / 0, sys.exit])
-def test_a_filter_that_raises_harms_nobody(caplog, fails):
+def test_exception_in_filter_does_not_affect_other_observers(caplog, fails):
     with stage() as s:
         s.raft.register_observer(Observer(fails))
         good = watching(s.raft, LeaderObservation)
@@ -177,11 +177,11 @@ def test_a_filter_that_raises_harms_nobody(caplog, fails):
     assert "an observer's filter raised an exception" in caplog.text
 
 
-def test_an_observer_sees_what_happens_from_its_registration_until_its_end():
+def test_observer_sees_only_events_while_registered():
     with stage() as s:
         s.s2.sends(append_request(2, leader="s2"))
         observer = watching(s.raft, LeaderObservation)
-        s.raft.register_observer(observer)  # twice is once
+        s.raft.register_observer(observer)  # registering is idempotent
         s.s3.sends(append_request(3, leader="s3"))
         assert observer.get(PATIENCE) == LeaderObservation("s3", "s3")
 
@@ -197,7 +197,7 @@ def test_an_observer_sees_what_happens_from_its_registration_until_its_end():
         assert observer.get(PATIENCE) == LeaderObservation("s3", "s3")
 
 
-def test_what_is_no_observer_and_what_has_no_room_is_refused():
+def test_invalid_observer_usage_is_rejected():
     with stage() as s, pytest.raises(ConfigError, match=r"must be a pyraft\.Observer"):
         s.raft.register_observer(lambda seen: None)
     for capacity in (0, -1, "1", True):
@@ -211,7 +211,7 @@ def test_what_is_no_observer_and_what_has_no_room_is_refused():
             observer.get(0)
 
 
-def test_who_waits_for_an_observation_is_woken_by_the_end_of_the_server():
+def test_shutdown_wakes_thread_waiting_for_observation():
     with stage() as s:
         observer = watching(s.raft, PeerObservation)
         got = []
@@ -227,7 +227,7 @@ def test_who_waits_for_an_observation_is_woken_by_the_end_of_the_server():
         assert list(late) == []
 
 
-def test_an_observer_of_two_servers_ends_with_the_last_of_them():
+def test_observer_of_two_servers_ends_with_the_last_one():
     with stage() as one, stage() as other, stage() as stranger:
         observer = watching(one.raft, LeaderObservation)
         other.raft.register_observer(observer)
@@ -245,10 +245,10 @@ def test_an_observer_of_two_servers_ends_with_the_last_of_them():
         assert list(observer) == []
 
 
-def test_who_finds_that_another_thread_has_taken_the_observation_goes_on_waiting():
+def test_get_keeps_waiting_if_another_thread_takes_observation():
     class Contended(deque):
         def popleft(self):
-            self.clear()  # by the other thread, since we looked
+            self.clear()  # simulate another thread taking it after the emptiness check
             return super().popleft()
 
     with stage() as s:
@@ -260,7 +260,7 @@ def test_who_finds_that_another_thread_has_taken_the_observation_goes_on_waiting
 
 
 @pytest.mark.parametrize("subscribe", [lambda raft: watching(raft, RaftState), Raft.leadership_changes])
-def test_iterating_where_an_asyncio_loop_runs_is_refused_and_not_just_over(subscribe):
+def test_iterating_on_asyncio_loop_raises_instead_of_ending(subscribe):
     async def main(news):
         for _ in news:
             pass
@@ -269,10 +269,10 @@ def test_iterating_where_an_asyncio_loop_runs_is_refused_and_not_just_over(subsc
         asyncio.run(main(subscribe(s.raft)))
 
 
-# -- who leads (hashicorp's LeaderCh) ----------------------------------------------------------
+# -- leadership changes (LeaderCh in hashicorp/raft) --
 
 
-def test_only_the_latest_change_of_leadership_is_told():
+def test_only_latest_leadership_change_is_delivered():
     with stage() as s:
         changes = s.raft.leadership_changes()
         s.make_it_lead()
@@ -289,7 +289,7 @@ def test_only_the_latest_change_of_leadership_is_told():
             changes.get(PATIENCE)
 
 
-def test_each_subscription_is_told_for_itself():
+def test_leadership_subscriptions_are_independent():
     with stage() as s:
         one, other = s.raft.leadership_changes(), s.raft.leadership_changes()
         s.make_it_lead()
@@ -325,7 +325,7 @@ HASHICORPS_KEYS = {
 }
 
 
-def test_stats_has_exactly_hashicorps_keys_and_only_text():
+def test_stats_has_exactly_hashicorp_keys_and_string_values():
     with stage() as s:
         for role in ("follower", "leader"):
             stats = s.raft.stats()
@@ -342,7 +342,7 @@ def test_stats_has_exactly_hashicorps_keys_and_only_text():
         assert (stats["protocol_version_min"], stats["protocol_version_max"]) == ("2", "3")
 
 
-def test_the_figures_of_stats_are_those_of_the_server():
+def test_stats_values_match_server_state():
     with stage() as s:
         s.make_it_lead()
         index = 0
@@ -360,7 +360,7 @@ def test_the_figures_of_stats_are_those_of_the_server():
         assert stats["latest_configuration_index"] == "1"
 
 
-def test_a_server_without_a_vote_counts_no_peers_and_says_when_it_heard_its_leader():
+def test_nonvoter_stats_report_no_peers_and_last_contact():
     with stage() as s:
         only_others = Configuration((Server("s1", "s1", Suffrage.NONVOTER), *voters("s2", "s3").servers))
         entry = Log(2, 2, LogType.CONFIGURATION, encode_configuration(only_others))
@@ -372,7 +372,7 @@ def test_a_server_without_a_vote_counts_no_peers_and_says_when_it_heard_its_lead
         assert 0 <= float(stats["last_contact"][:-1]) < PATIENCE
 
 
-def test_status_tells_the_same_with_types_and_more():
+def test_status_reports_typed_server_and_peer_state():
     with stage() as s:
         s.make_it_lead()
         s.raft.apply(b"x").result(PATIENCE)
@@ -396,8 +396,8 @@ def test_status_tells_the_same_with_types_and_more():
             assert (peer.next, peer.in_flight) == (status.last_index + 1, 0)
 
 
-def test_status_has_members_and_their_index_of_one_moment(monkeypatch):
-    """Else a removal that is cut off the log meanwhile seems committed, and ``pyraft members`` says so."""
+def test_status_reads_configuration_and_its_index_atomically(monkeypatch):
+    """Otherwise ``pyraft members`` would report a concurrently truncated removal as committed."""
     with stage() as s:
         state, before = s.raft._state, s.raft._state.configurations
         removed = Configurations(voters("s1", "s2"), 7, before.latest, before.latest_index)
@@ -414,7 +414,7 @@ def test_status_has_members_and_their_index_of_one_moment(monkeypatch):
         assert (status.configuration, status.configuration_index) == (voters("s1", "s2"), 7)
 
 
-def test_status_counts_what_waits():
+def test_status_counts_uncommitted_and_in_flight_entries():
     with stage() as s:
         s.make_it_lead()
         s.raft.apply(b"x").result(PATIENCE)

@@ -1,4 +1,4 @@
-"""What only processes of the operating system can show: kill -9, memory, and servers that share nothing."""
+"""Tests that need real processes: kill -9, memory use, and servers that share no state."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.support.processes import Processes, Writer
 from tests.support.server_process import vast_pieces
 
-# An election waits for so long; short enough to fail over, long enough for a busy machine.
+# The timeouts are short enough for quick failover and long enough for a busy machine.
 SETTINGS = {
     "heartbeat_timeout": 1.0,
     "election_timeout": 1.0,
@@ -20,7 +20,7 @@ SETTINGS = {
     "trailing_logs": 10,
 }
 CUT_SHORT = {"trailing_logs": 0, "snapshot_interval": 3600.0}
-"""Snapshots are taken when a test says so, and nothing that they cover stays in the log."""
+"""Settings under which snapshots are taken only on request and the log keeps no entry that they cover."""
 
 
 def follower(cluster):
@@ -30,7 +30,7 @@ def follower(cluster):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_the_life_of_a_cluster_of_processes_under_writes(tmp_path):
+def test_multiprocess_cluster_lifecycle_under_writes_loses_nothing(tmp_path):
     with Processes(tmp_path, **SETTINGS) as cluster, Writer(cluster) as writer:
         cluster.begin("n1", "n2", "n3")
         writer.goes_on()
@@ -53,7 +53,7 @@ def test_the_life_of_a_cluster_of_processes_under_writes(tmp_path):
         writer.goes_on()
         cluster.start(killed)
 
-        spared = {killed, cluster.leader().id}  # asked once: on a busy machine it may change
+        spared = {killed, cluster.leader().id}  # read once: the leader may change on a busy machine
         wiped = next(id for id in cluster.running if id not in spared)
         cluster.kill(wiped)
         cluster.change("remove_server", wiped)
@@ -66,13 +66,13 @@ def test_the_life_of_a_cluster_of_processes_under_writes(tmp_path):
 
 
 def hand_over(cluster):
-    """Let another server lead, by request, or because an election on a busy machine was faster."""
+    """Transfer leadership, tolerating an election that a busy machine triggers first."""
     answer = cluster.leader().ask("change", "leadership_transfer")
     assert answer in ("ok", "TransferFailedError", "NotLeaderError")
 
 
 def check(cluster, acknowledged):
-    """All servers are equal, and hold everything that was acknowledged, in order and once."""
+    """Check that all servers have the same state, with every acknowledged write applied once and in order."""
     leader = cluster.leader()
     index = leader.ask("last_index")
     digests = {id: server.ask("digest", index) for id, server in cluster.running.items()}
@@ -85,7 +85,7 @@ def check(cluster, acknowledged):
     assert len(acknowledged) >= 60
 
 
-MIB = 200  # of state
+MIB = 200  # size of the state
 MOST_EXTRA_MIB = 64
 
 
@@ -93,8 +93,8 @@ MOST_EXTRA_MIB = 64
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="anonymous memory is counted as Linux does")
 @pytest.mark.parametrize("transport", ["grpc", "tcp"])
-def test_a_state_larger_than_memory_reaches_a_new_server(tmp_path, transport):
-    """Taken, restored at a start, sent, received and restored, and never in memory at once."""
+def test_large_state_reaches_new_server_with_bounded_memory(tmp_path, transport):
+    """The snapshot is taken, restored, sent, received and restored again without ever being fully in memory."""
     with Processes(tmp_path, fsm="vast", transport=transport, **(SETTINGS | CUT_SHORT)) as cluster:
         cluster.begin("n1")
         leader = cluster.leader()
@@ -104,7 +104,7 @@ def test_a_state_larger_than_memory_reaches_a_new_server(tmp_path, transport):
         check_memory("taking it", leader.ask("peak") - before)
         cluster.stop("n1")
 
-        cluster.start("n1")  # it has no old entries in memory now
+        cluster.start("n1")  # the restart clears old entries from memory
         leader = cluster.leader()
         check_memory("restoring it", leader.ask("peak") - before)
         new = cluster.start("n2", joins=True)

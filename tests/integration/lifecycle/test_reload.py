@@ -1,4 +1,4 @@
-"""``reload_config``: all or nothing, and in force at once."""
+"""Tests that ``reload_config`` is atomic and takes effect immediately."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.nodes import append_request, stage
 from tests.support.nodes import eventually as comes_true
 
 
-def test_all_are_replaced_the_ones_left_out_by_their_defaults():
+def test_reload_replaces_all_settings_and_defaults_omitted_ones():
     with stage() as s:
         new = ReloadableConfig(
             heartbeat_timeout=7.0,
@@ -52,7 +52,7 @@ def test_all_are_replaced_the_ones_left_out_by_their_defaults():
         ({"heartbeat_timeout": 0.5}, "leader_lease_timeout=5.0 is greater than heartbeat_timeout=0.5"),
     ],
 )
-def test_settings_that_cannot_work_change_nothing_at_all(change, reason):
+def test_invalid_settings_change_nothing(change, reason):
     with stage() as s:
         before = s.raft.reloadable_config()
 
@@ -64,12 +64,12 @@ def test_settings_that_cannot_work_change_nothing_at_all(change, reason):
         assert s.raft._node.context.config.trailing_logs == before.trailing_logs
 
 
-def test_something_else_is_refused_with_what_to_pass():
+def test_wrong_argument_type_is_rejected_with_hint():
     with stage() as s, pytest.raises(ConfigError, match=r"Use replace\(raft.reloadable_config"):
         s.raft.reload_config(Config(local_id="s1"))
 
 
-def test_a_server_that_was_shut_down_takes_no_settings():
+def test_reload_fails_after_shutdown():
     with stage() as s:
         settings = s.raft.reloadable_config()
         s.raft.shutdown().result(PATIENCE)
@@ -78,7 +78,7 @@ def test_a_server_that_was_shut_down_takes_no_settings():
             s.raft.reload_config(settings)
 
 
-def test_a_follower_stands_as_soon_as_shorter_timeouts_say():
+def test_follower_campaigns_according_to_shorter_timeouts():
     with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=0.01) as s:
         assert s.raft.state is RaftState.FOLLOWER
 
@@ -89,7 +89,7 @@ def test_a_follower_stands_as_soon_as_shorter_timeouts_say():
         comes_true(lambda: s.raft.metrics()["elections_total"] > 0, "it stands")
 
 
-def test_a_follower_that_hears_its_leader_does_not_stand_because_of_it():
+def test_reload_does_not_make_follower_with_leader_campaign():
     with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=0.01) as s:
         s.s2.sends(append_request(2))
 
@@ -102,7 +102,7 @@ def test_a_follower_that_hears_its_leader_does_not_stand_because_of_it():
         assert s.raft.leader_id == "s2"
 
 
-def test_a_leader_beats_as_often_as_shorter_timeouts_say():
+def test_leader_sends_heartbeats_according_to_shorter_timeouts():
     with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=1.0) as s:
         s.make_it_lead()
         s.raft.apply(b"x").result(PATIENCE)
@@ -116,7 +116,7 @@ def test_a_leader_beats_as_often_as_shorter_timeouts_say():
         comes_true(lambda: len(s.s2.received(AppendEntriesRequest)) >= 3, "it beats")
 
 
-def test_the_snapshot_thread_looks_at_the_new_threshold_and_interval():
+def test_snapshot_thread_uses_new_threshold_and_interval():
     with Cluster(["n1"], settings=config(0.05, snapshot_interval=3600.0)) as cluster:
         cluster.members["n1"].snapshots = InmemSnapshotStore()
         cluster.start().write(10)
@@ -132,7 +132,7 @@ def test_the_snapshot_thread_looks_at_the_new_threshold_and_interval():
         assert raft.status().last_index - raft.status().first_index + 1 >= 2
 
 
-def test_many_threads_may_reload_at_once_and_one_of_them_was_last():
+def test_concurrent_reloads_leave_one_consistent_config():
     with stage() as s:
         wanted = [replace(s.raft.reloadable_config(), trailing_logs=n) for n in range(20)]
         threads = [threading.Thread(target=s.raft.reload_config, args=(one,)) for one in wanted]

@@ -1,7 +1,7 @@
-"""How a server ends: every future resolved, no thread left, whatever it was doing.
+"""Tests that shutdown resolves every future and leaves no thread, whatever the server was doing.
 
-The interleavings that lose a hand-over between two threads are forced here, by stopping
-one of them at the very place, and not hoped for.
+Interleavings that could lose a handoff between two threads are forced by pausing one thread at the critical
+line, rather than left to chance.
 """
 
 import concurrent.futures
@@ -60,7 +60,7 @@ from tests.support.interrupting import interrupted_at_each_line
 
 
 def parts(transport=None, fsm=None, **changes):
-    """What a single server that knows no cluster yet is made of."""
+    """Return the ``Raft`` constructor arguments for a server that has no configuration yet."""
     store = InmemStore()
     transport = transport or InmemTransport(InmemNetwork(), "n1.test:1")
     settings = dataclasses.replace(config(ALONE, **changes), local_id="n1")
@@ -74,8 +74,8 @@ def error_of(future):
 # -- every pending future resolves, at every stage -------------------------------------------------
 
 
-def test_shutdown_resolves_what_the_fsm_has_what_the_log_has_and_what_still_waits():
-    """One command is in FSM.apply, some are queued behind it, the rest is not in the log yet."""
+def test_shutdown_resolves_applying_logged_and_queued_commands():
+    """One command is in ``FSM.apply``, some are queued behind it, and the rest are not in the log yet."""
     fsm = Gated()
     with leaves_no_thread():
         raft = alone(fsm, max_uncommitted_entries=8, max_append_entries=4)
@@ -84,14 +84,14 @@ def test_shutdown_resolves_what_the_fsm_has_what_the_log_has_and_what_still_wait
         eventually(lambda: raft.commit_index > 4, "some more are committed")
 
         stopped = raft.shutdown()
-        # Those that are in no log are told so before the FSM returns.
+        # Commands that never reached the log fail before the FSM returns.
         assert error_of(futures[-1]).outcome_unknown is False
         eventually(lambda: raft._node.context.fsm.stopping, "the end has come to the FSM's thread")
         fsm.gate.set()
         stopped.result(timeout=PATIENCE)
 
         assert all(future.done() for future in futures)
-        assert futures[0].result() == 1  # apply() was let finish, and its caller told
+        assert futures[0].result() == 1  # apply() was allowed to finish, and its caller gets the result
         assert fsm.applied == [b"0"]
         errors = [future.exception() for future in futures[1:]]
         assert {type(error) for error in errors} == {RaftShutdownError}
@@ -103,11 +103,11 @@ def test_shutdown_resolves_what_the_fsm_has_what_the_log_has_and_what_still_wait
         )
 
 
-def test_shutdown_resolves_what_is_in_flight_on_a_leader_without_a_quorum():
+def test_shutdown_resolves_in_flight_commands_on_leader_without_quorum():
     with leaves_no_thread(), Cluster(settings=config(1.0)) as cluster:
         leader = cluster.start().leader()
         cluster.write()
-        cluster.lose_entries()  # heartbeats go through, so it goes on leading
+        cluster.lose_entries()  # heartbeats get through, so the leader does not step down
         futures = [leader.raft.apply(b"%d" % n) for n in range(10)] + [leader.raft.barrier()]
         eventually(lambda: leader.raft.last_index - leader.raft.commit_index == 11, "all are in flight")
 
@@ -120,8 +120,8 @@ def test_shutdown_resolves_what_is_in_flight_on_a_leader_without_a_quorum():
             assert future.index > 0
 
 
-def test_shutdown_resolves_a_bootstrap_that_nobody_has_looked_at_yet():
-    """The main thread is held up while the request arrives; it finds the order to stop first."""
+def test_shutdown_resolves_unprocessed_bootstrap_request():
+    """The main thread is blocked while the request arrives, and it sees the stop request first."""
     raft = Raft(*parts())
     held, go_on = threading.Event(), threading.Event()
     take = raft._node.context.take
@@ -144,8 +144,8 @@ def test_shutdown_resolves_a_bootstrap_that_nobody_has_looked_at_yet():
     assert error.outcome_unknown is False
 
 
-def test_a_main_thread_that_dies_of_a_request_fails_its_future(monkeypatch):
-    """It has left the inbox, and no list has it yet."""
+def test_request_that_crashes_main_thread_fails_its_future(monkeypatch):
+    """The request has left the inbox and is not yet tracked anywhere else."""
 
     def dies(*_):
         raise RuntimeError("a bug")
@@ -161,7 +161,7 @@ def test_a_main_thread_that_dies_of_a_request_fails_its_future(monkeypatch):
         assert raft.wait_stopped(PATIENCE)
 
 
-def test_members_that_are_no_configuration_are_refused_and_the_server_goes_on():
+def test_bootstrap_with_wrong_type_is_rejected_and_server_continues():
     with leaves_no_thread(), Raft(*parts()) as raft:
         error = error_of(raft.bootstrap_cluster({"n1": "n1.test:1"}))
 
@@ -169,8 +169,8 @@ def test_members_that_are_no_configuration_are_refused_and_the_server_goes_on():
         raft.bootstrap_cluster(Configuration.of_voters({"n1": "n1.test:1"})).result(PATIENCE)
 
 
-def test_shutdown_resolves_what_the_notify_thread_still_has_to_tell():
-    """A callback keeps the notify thread busy while refusals pile up behind it."""
+def test_shutdown_resolves_futures_queued_on_notify_thread():
+    """A callback blocks the notify thread while rejections queue up behind it."""
     busy, go_on = threading.Event(), threading.Event()
     raft = Raft(*parts())
     with leaves_no_thread():
@@ -192,7 +192,7 @@ def test_shutdown_resolves_what_the_notify_thread_still_has_to_tell():
         assert all(future.done() for future in futures)
 
 
-def test_every_future_is_done_before_the_shutdown_is(tmp_path):
+def test_every_future_is_done_before_shutdown_completes(tmp_path):
     with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
         leader = cluster.start().leader()
         futures = [leader.raft.apply(b"%d" % n) for n in range(500)]
@@ -207,7 +207,7 @@ def test_every_future_is_done_before_the_shutdown_is(tmp_path):
 # -- shutdown in every state -----------------------------------------------------------------------
 
 
-def test_shutdown_before_start_frees_what_was_opened_and_wakes_who_waits(tmp_path):
+def test_shutdown_before_start_releases_resources_and_wakes_waiters(tmp_path):
     network = InmemNetwork()
 
     def open_it():
@@ -233,7 +233,7 @@ def test_shutdown_before_start_frees_what_was_opened_and_wakes_who_waits(tmp_pat
     open_it().shutdown().result(timeout=PATIENCE)
 
 
-def test_shutdown_is_idempotent_also_after_a_with_block():
+def test_shutdown_is_idempotent_even_after_with_block():
     with Raft(*parts()) as raft:
         first = raft.shutdown()
         assert raft.shutdown() is first
@@ -244,7 +244,7 @@ def test_shutdown_is_idempotent_also_after_a_with_block():
 
 
 @pytest.mark.parametrize("started", [True, False], ids=["running", "not started"])
-def test_many_threads_may_shut_it_down_at_once(started):
+def test_many_threads_may_call_shutdown_concurrently(started):
     with leaves_no_thread():
         raft = Raft(*parts())
         if started:
@@ -260,7 +260,7 @@ def test_many_threads_may_shut_it_down_at_once(started):
             assert all(future.result(PATIENCE) for future in [pool.submit(shut_down) for _ in range(8)])
 
 
-def test_start_and_shutdown_at_the_same_time_leave_nothing():
+def test_concurrent_start_and_shutdown_leave_no_thread():
     for _ in range(20):
         with leaves_no_thread():
             raft = Raft(*parts())
@@ -282,8 +282,8 @@ def test_start_and_shutdown_at_the_same_time_leave_nothing():
             assert raft.state is RaftState.SHUTDOWN
 
 
-def test_shutdown_while_elections_run():
-    """All votes are lost, so candidates ask on for ever, on threads of their own."""
+def test_shutdown_during_elections_leaves_no_thread():
+    """All vote messages are dropped, so the candidates' vote threads retry forever."""
     for pause in (0.0, 0.02, 0.05, 0.1):
         with leaves_no_thread(), Cluster(settings=config(0.03)) as cluster:
             cluster.network.drop(when=lambda message: "Vote" in type(message).__name__)
@@ -294,10 +294,10 @@ def test_shutdown_while_elections_run():
                 ),
                 "all stand",
             )
-            threading.Event().wait(pause)  # somewhere within a round
+            threading.Event().wait(pause)  # vary the point within the election round
 
 
-def test_shutdown_of_a_whole_cluster_under_load(tmp_path):
+def test_shutdown_of_cluster_under_load_resolves_every_future(tmp_path):
     with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
         leader = cluster.start().leader()
         futures = []
@@ -321,7 +321,7 @@ def test_shutdown_of_a_whole_cluster_under_load(tmp_path):
         assert all(future.done() for future in futures)
 
 
-def test_a_server_that_cannot_serve_does_not_start_and_leaves_nothing():
+def test_start_fails_cleanly_if_transport_cannot_serve():
     class Broken(InmemTransport):
         def serve(self, handler):
             raise TransportError("the address is gone: choose another")
@@ -335,7 +335,7 @@ def test_a_server_that_cannot_serve_does_not_start_and_leaves_nothing():
 
 
 @pytest.mark.parametrize("missing", ["notify", "fsm", "read", "call", "snap", "main"])
-def test_a_start_without_enough_threads_undoes_itself_and_resolves_what_was_asked_meanwhile(missing):
+def test_start_without_enough_threads_rolls_back_and_resolves_pending_calls(missing):
     futures = []
 
     class Full(ThreadRuntime):
@@ -360,7 +360,7 @@ def test_a_start_without_enough_threads_undoes_itself_and_resolves_what_was_aske
 
 
 @pytest.mark.parametrize("change", ["add_nonvoter", "add_voter"])
-def test_a_queued_change_that_finds_no_thread_to_replicate_with_is_answered(change):
+def test_queued_change_fails_if_replication_thread_cannot_start(change):
     class Full(ThreadRuntime):
         def spawn(self, name, run):
             if name.endswith("-n3"):
@@ -372,7 +372,7 @@ def test_a_queued_change_that_finds_no_thread_to_replicate_with_is_answered(chan
         raft.start()
         raft.bootstrap_cluster(Configuration([Server("n1", "n1.test:1")])).result(timeout=PATIENCE)
         eventually(lambda: raft.state is RaftState.LEADER, "n1 leads")
-        first = raft.add_voter("n2", "n2.test:1", timeout=0.1)  # never there, so the next one waits
+        first = raft.add_voter("n2", "n2.test:1", timeout=0.1)  # n2 never starts, so the next change waits
         queued = getattr(raft, change)("n3", "n3.test:1")
 
         assert isinstance(error_of(first), EnqueueTimeoutError)
@@ -382,7 +382,7 @@ def test_a_queued_change_that_finds_no_thread_to_replicate_with_is_answered(chan
         assert raft.wait_stopped(timeout=PATIENCE)
 
 
-def test_a_transport_that_refuses_its_server_leaves_nothing_of_it():
+def test_start_fails_cleanly_if_transport_rejects_server():
     class Refusing(InmemTransport):
         def attach(self, raft):
             raise TransportError("not for this one")
@@ -393,10 +393,10 @@ def test_a_transport_that_refuses_its_server_leaves_nothing_of_it():
         raft.start()
     assert raft.wait_stopped(timeout=0)
     raft.shutdown().result(timeout=0)
-    InmemTransport(network, "n1.test:1")  # the address is free
+    InmemTransport(network, "n1.test:1")  # the address is free again
 
 
-def test_an_end_that_is_cut_short_releases_the_stores_and_tells_whoever_waits():
+def test_interrupted_shutdown_releases_stores_and_wakes_waiters():
     class Unjoinable:
         name = "pyraft-n1-odd"
 
@@ -420,7 +420,7 @@ def test_an_end_that_is_cut_short_releases_the_stores_and_tells_whoever_waits():
 # -- user code that does not return ------------------------------------------------------------------
 
 
-def test_an_fsm_that_never_returns_fails_the_shutdown_and_names_thread_and_place():
+def test_blocked_fsm_fails_shutdown_with_thread_name_and_location():
     fsm = Gated()
     raft = alone(fsm)
     stuck, queued, barrier = raft.apply(b"for ever"), raft.apply(b"behind it"), raft.barrier()
@@ -439,7 +439,7 @@ def test_an_fsm_that_never_returns_fails_the_shutdown_and_names_thread_and_place
     assert raft.state is RaftState.SHUTDOWN
     assert raft.wait_stopped(timeout=0)
 
-    # It ends as soon as the user's code returns, and nothing is applied any more.
+    # The thread exits as soon as the user code returns, and applies nothing more.
     threads = [thread for thread in threading.enumerate() if thread.name == "pyraft-n1-fsm"]
     fsm.gate.set()
     for thread in threads:
@@ -449,7 +449,7 @@ def test_an_fsm_that_never_returns_fails_the_shutdown_and_names_thread_and_place
     assert type(stuck.exception()) is RaftShutdownError
 
 
-def test_a_state_that_is_never_written_fails_the_shutdown_and_whoever_waits_for_a_snapshot():
+def test_blocked_persist_fails_shutdown_and_pending_snapshots():
     class Stuck(FSMSnapshot):
         inside, gate = threading.Event(), threading.Event()
 
@@ -484,7 +484,7 @@ def test_a_state_that_is_never_written_fails_the_shutdown_and_whoever_waits_for_
     eventually(lambda: not pyraft_threads(), "it ends as soon as the user's code returns")
 
 
-def test_a_with_block_keeps_to_the_timeout_that_an_earlier_shutdown_gave():
+def test_with_block_honors_timeout_of_earlier_shutdown():
     fsm = Gated()
     raft = alone(fsm, shutdown_grace=60.0)
     raft.apply(b"for ever")
@@ -494,7 +494,7 @@ def test_a_with_block_keeps_to_the_timeout_that_an_earlier_shutdown_gave():
     fsm.gate.set()
 
 
-def test_an_fsm_that_returns_after_shutdown_began_is_waited_for_and_its_caller_told():
+def test_shutdown_waits_for_running_apply_and_delivers_its_result():
     fsm = Gated()
     with leaves_no_thread():
         raft = alone(fsm)
@@ -511,8 +511,8 @@ def test_an_fsm_that_returns_after_shutdown_began_is_waited_for_and_its_caller_t
 
 
 @pytest.mark.parametrize("how_many", [1, 3])
-def test_a_callback_that_never_returns_fails_the_shutdown_and_others_are_told(how_many):
-    """All callbacks are often the same function, so the next one blocks where the first does."""
+def test_blocked_callback_fails_shutdown_and_other_futures_resolve(how_many):
+    """Callbacks are often the same function, so the next one would block where the first one does."""
     go_on = threading.Event()
     raft = Raft(*parts())
     raft.start()
@@ -540,7 +540,7 @@ def test_a_callback_that_never_returns_fails_the_shutdown_and_others_are_told(ho
         assert type(error_of(future)) is RaftShutdownError or "n1" in str(error_of(future))
 
 
-# -- a script that just ends -------------------------------------------------------------------------
+# -- scripts that exit without shutdown --
 
 SCRIPT = """
 import sys, time
@@ -573,7 +573,7 @@ ENDINGS = {"ends": 0, "raises": 1, "exits": 7, "while the FSM hangs": 0}
 
 @pytest.mark.parametrize("kind", ["in memory", "gRPC and LMDB"])
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_a_script_without_shutdown_exits(tmp_path, kind, ending):
+def test_script_without_shutdown_exits_promptly(tmp_path, kind, ending):
     ran = subprocess.run(
         [sys.executable, "-c", SCRIPT, kind, ending, str(tmp_path)],
         capture_output=True,
@@ -589,11 +589,11 @@ def test_a_script_without_shutdown_exits(tmp_path, kind, ending):
     assert "Fatal Python error" not in ran.stderr
 
 
-# -- a thread that dies of a surprise ------------------------------------------------------------------
+# -- threads that die of unexpected exceptions --
 
 
 class Surprising(InmemTransport):
-    """Raises what no transport should, once it is told to."""
+    """A transport that raises an unexpected exception on demand."""
 
     surprise: BaseException | None = None
     on = ""
@@ -610,8 +610,8 @@ class SurprisingCluster(Cluster):
 
 
 @pytest.mark.parametrize("surprise", [ZeroDivisionError("a bug"), SystemExit(3)], ids=repr)
-def test_a_transport_that_raises_a_surprise_stops_the_leader_loudly_and_the_others_go_on(surprise, caplog):
-    """Heartbeats and probes are calls: both threads of a peer die of it."""
+def test_unexpected_transport_exception_stops_leader_and_others_continue(surprise, caplog):
+    """Heartbeats and probes both use ``call``, so the exception kills both threads for a peer."""
     with leaves_no_thread(), SurprisingCluster() as cluster:
         leader = cluster.start().leader()
         cluster.write(5)
@@ -643,7 +643,7 @@ def test_a_transport_that_raises_a_surprise_stops_the_leader_loudly_and_the_othe
         cluster.check_nothing_lost(*(member.id for member in cluster.followers(of=leader)))
 
 
-def test_a_vote_thread_that_dies_stops_its_server(caplog):
+def test_vote_thread_crash_stops_server(caplog):
     with leaves_no_thread(), SurprisingCluster() as cluster:
         cluster.start("n1")
         transport = cluster.members["n1"].raft._transport
@@ -655,7 +655,7 @@ def test_a_vote_thread_that_dies_stops_its_server(caplog):
         assert refused.value.__cause__ is cluster.members["n1"].raft.failure
 
 
-def test_a_main_thread_that_dies_resolves_everything_and_says_why(caplog):
+def test_main_thread_crash_resolves_all_futures_and_reports_cause(caplog):
     with leaves_no_thread():
         fsm = Gated()
         raft = alone(fsm)
@@ -680,7 +680,7 @@ def test_a_main_thread_that_dies_resolves_everything_and_says_why(caplog):
         assert type(futures[-1].exception()) in (LeadershipLostError, RaftShutdownError)
 
 
-def test_an_fsm_thread_that_dies_stops_the_server(caplog):
+def test_fsm_thread_crash_stops_server(caplog):
     with leaves_no_thread():
         raft = alone()
         raft._node.context.fsm._on_progress = lambda: 1 // 0
@@ -689,10 +689,10 @@ def test_an_fsm_thread_that_dies_stops_the_server(caplog):
         assert "pyraft-n1-fsm crashed with ZeroDivisionError" in str(raft.failure)
 
 
-# -- hand-overs, with the bad interleaving forced ------------------------------------------------------
+# -- handoffs between threads, with forced interleavings --
 
 
-def test_a_callback_added_at_any_point_of_the_finish_is_called_exactly_once():
+def test_callback_added_at_any_point_of_completion_is_called_once():
     def make():
         future, called = RaftFuture(ThreadRuntime()), []
 
@@ -704,7 +704,7 @@ def test_a_callback_added_at_any_point_of_the_finish_is_called_exactly_once():
     interrupted_at_each_line(RaftFuture._finish, make)
 
 
-def test_a_callback_added_while_another_is_being_called_is_called_exactly_once():
+def test_callback_added_while_another_runs_is_called_once():
     def make():
         future, called = RaftFuture(ThreadRuntime()), []
         future.add_done_callback(called.append)
@@ -717,7 +717,7 @@ def test_a_callback_added_while_another_is_being_called_is_called_exactly_once()
     interrupted_at_each_line(RaftFuture._tell_watchers, make)
 
 
-def test_a_finish_at_any_point_of_adding_a_callback_calls_it_exactly_once():
+def test_completion_at_any_point_of_adding_callback_calls_it_once():
     def make():
         future, called = RaftFuture(ThreadRuntime()), []
 
@@ -735,7 +735,7 @@ def test_a_finish_at_any_point_of_adding_a_callback_calls_it_exactly_once():
     [lambda future: future.result(PATIENCE), lambda future: concurrent.futures.wait([future], PATIENCE)],
     ids=["result", "concurrent.futures.wait"],
 )
-def test_a_wait_that_begins_at_any_point_of_the_finish_is_woken(wait):
+def test_wait_started_at_any_point_of_completion_is_woken(wait):
     def make():
         future, woken = RaftFuture(ThreadRuntime()), []
 
@@ -763,13 +763,11 @@ def test_a_wait_that_begins_at_any_point_of_the_finish_is_woken(wait):
         (RaftFuture._tell_standard_waiters, True),
     ],
 )
-def test_a_wait_for_two_that_begins_at_any_point_of_the_finish_of_one_waits_for_both(
-    function, looked_at_before, how
-):
+def test_wait_for_two_futures_started_while_one_completes_waits_for_both(function, looked_at_before, how):
     def make():
         one, other = RaftFuture(ThreadRuntime()), RaftFuture(ThreadRuntime())
         if looked_at_before:
-            repr(one), repr(other)  # which makes the condition
+            repr(one), repr(other)  # repr() creates the lazy condition variable
         seen, has_ended = [], threading.Event()
 
         def waits():
@@ -785,7 +783,7 @@ def test_a_wait_for_two_that_begins_at_any_point_of_the_finish_of_one_waits_for_
 
         def finish():
             one.try_set_result(1)
-            has_ended.wait(0.02)  # too early: the other one is not done
+            has_ended.wait(0.02)  # the wait must not return yet, because the other future is pending
             other.try_set_result(2)
 
         def check():
@@ -796,7 +794,7 @@ def test_a_wait_for_two_that_begins_at_any_point_of_the_finish_of_one_waits_for_
     interrupted_at_each_line(function, make)
 
 
-def test_a_finish_at_any_point_of_a_wait_ends_it():
+def test_completion_at_any_point_of_wait_ends_the_wait():
     def make():
         future = RaftFuture(ThreadRuntime())
         began = time.monotonic()
@@ -810,7 +808,7 @@ def test_a_finish_at_any_point_of_a_wait_ends_it():
 
 
 @pytest.mark.parametrize("first", ["result", "exception"])
-def test_of_two_that_finish_at_once_exactly_one_wins(first):
+def test_exactly_one_of_two_concurrent_completions_wins(first):
     def make():
         future, won = RaftFuture(ThreadRuntime()), []
         succeed = partial(future.try_set_result, "x")
@@ -831,7 +829,7 @@ def test_of_two_that_finish_at_once_exactly_one_wins(first):
 
 
 @pytest.mark.parametrize("interrupted", ["put", "close", "drain"])
-def test_an_event_that_is_put_while_the_inbox_closes_is_disposed_of_exactly_once(interrupted):
+def test_event_put_while_inbox_closes_is_disposed_of_once(interrupted):
     def make():
         inbox, found = ThreadInbox(), []
         inbox.put("earlier")
@@ -848,7 +846,7 @@ def test_an_event_that_is_put_while_the_inbox_closes_is_disposed_of_exactly_once
 
 @replaces_a_part
 @pytest.mark.parametrize("interrupted", ["put", "close"])
-def test_a_command_that_is_put_while_the_queue_closes_is_refused_or_handed_back(interrupted):
+def test_command_put_while_queue_closes_is_rejected_or_returned(interrupted):
     def make():
         runtime = ThreadRuntime()
         channel = NotifyChannel(ThreadInbox(), "poke")
@@ -877,7 +875,7 @@ def test_a_command_that_is_put_while_the_queue_closes_is_refused_or_handed_back(
 
 
 @replaces_a_part
-def test_a_queue_that_closes_while_somebody_waits_for_room_wakes_it():
+def test_closing_queue_wakes_thread_waiting_for_capacity():
     def make():
         runtime = ThreadRuntime()
         queue = ProposalQueue(runtime, NotifyChannel(ThreadInbox(), "poke"), 1, 1000)
@@ -899,7 +897,7 @@ def test_a_queue_that_closes_while_somebody_waits_for_room_wakes_it():
 
 
 @replaces_a_part
-def test_a_batch_that_is_committed_while_the_fsm_thread_ends_is_failed():
+def test_batch_committed_while_fsm_thread_exits_is_failed():
     def make():
         runtime = ThreadRuntime()
         notifier = Notifier(runtime, "n1")
@@ -909,7 +907,7 @@ def test_a_batch_that_is_committed_while_the_fsm_thread_ends_is_failed():
 
         def check():
             notifier.stop()
-            notifier.run()  # which ends later, and tells the callers
+            notifier.run()  # the notifier exits later and resolves the futures
             error = future.exception(timeout=0)
             assert type(error) is RaftShutdownError
             assert error.outcome_unknown is True
@@ -919,7 +917,7 @@ def test_a_batch_that_is_committed_while_the_fsm_thread_ends_is_failed():
     interrupted_at_each_line(FsmRunner.run, make)
 
 
-def test_a_future_that_is_handed_over_while_the_notify_thread_ends_is_resolved():
+def test_future_handed_off_while_notify_thread_exits_is_resolved():
     def make():
         runtime = ThreadRuntime()
         notifier = Notifier(runtime, "n1")
@@ -934,7 +932,7 @@ def test_a_future_that_is_handed_over_while_the_notify_thread_ends_is_resolved()
     interrupted_at_each_line(Notifier.run, make)
 
 
-def test_news_at_any_point_of_a_wait_ends_it():
+def test_notification_at_any_point_of_wait_ends_the_wait():
     def make():
         waiters, news = Waiters(ThreadRuntime()), []
         began = time.monotonic()
@@ -952,7 +950,7 @@ def test_news_at_any_point_of_a_wait_ends_it():
 
 
 @replaces_a_part
-def test_an_apply_that_passed_the_look_at_the_role_before_the_server_ended_is_refused():
+def test_apply_that_passed_role_check_before_shutdown_is_rejected():
     raft = alone()
     put = raft._proposals.put
 
@@ -967,7 +965,7 @@ def test_an_apply_that_passed_the_look_at_the_role_before_the_server_ended_is_re
 
 
 @replaces_a_part
-def test_an_apply_that_passed_the_look_at_the_role_before_leadership_ended_is_refused():
+def test_apply_that_passed_role_check_before_step_down_is_rejected():
     with Cluster() as cluster:
         leader = cluster.start().leader()
         put = leader.raft._proposals.put
@@ -982,8 +980,8 @@ def test_an_apply_that_passed_the_look_at_the_role_before_leadership_ended_is_re
         assert type(error) is NotLeaderError
 
 
-def test_a_poke_between_the_take_and_the_look_is_not_lost():
-    """The consumer clears the mark and then looks; a producer that comes in between pokes anew."""
+def test_notification_between_clear_and_poll_is_not_lost():
+    """The consumer clears the flag and then polls the queue. A producer that runs in between notifies again."""
     raft = alone()
     channel = raft._proposals.channel
     clear, nested = channel.clear, []
@@ -1006,7 +1004,7 @@ def test_a_poke_between_the_take_and_the_look_is_not_lost():
     raft.shutdown().result(timeout=PATIENCE)
 
 
-def test_a_bootstrap_request_that_comes_when_main_has_closed_its_inbox_is_refused():
+def test_bootstrap_request_after_inbox_closes_is_rejected():
     raft = Raft(*parts())
     raft.start()
     put = raft._node._inbox.put
@@ -1025,7 +1023,7 @@ def test_a_bootstrap_request_that_comes_when_main_has_closed_its_inbox_is_refuse
     assert type(error) is RaftShutdownError
 
 
-def test_an_idle_server_ends_without_blame_however_short_the_grace():
+def test_idle_server_shuts_down_cleanly_with_zero_timeout():
     raft = Raft(*parts())
     raft.start()
 

@@ -1,4 +1,4 @@
-"""Raft.read: a function of the user's sees the state between two commands, as fresh as read_index."""
+"""Tests for ``Raft.read``, which runs a function between two commands and is as fresh as ``read_index``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.clusters import PATIENCE, Cluster, Recorder, alone, eventuall
 
 
 class Accounts(Recorder):
-    """Moves money in two steps; between them it waits for the gate."""
+    """An FSM that transfers money in two steps and waits for ``gate`` between them."""
 
     def __init__(self):
         super().__init__()
@@ -40,7 +40,7 @@ def server():
     raft.shutdown().exception(PATIENCE)
 
 
-def test_no_command_is_half_applied(server):
+def test_read_never_sees_partially_applied_command(server):
     raft, fsm = server
     fsm.gate.clear()
     written = raft.apply(b"move")
@@ -54,7 +54,7 @@ def test_no_command_is_half_applied(server):
     assert written.done()
 
 
-def test_every_member_sees_what_was_acknowledged_before():
+def test_read_on_every_member_sees_acknowledged_writes():
     with Cluster(["n1", "n2", "n3"]) as cluster:
         cluster.start()
         for number in range(1, 4):
@@ -63,7 +63,7 @@ def test_every_member_sees_what_was_acknowledged_before():
                 assert member.raft.read(lambda fsm: len(fsm.applied), PATIENCE).result(PATIENCE) == number
 
 
-def test_functions_of_every_shape(server):
+def test_read_accepts_callables_with_or_without_fsm_argument(server):
     raft, fsm = server
     names = ["a", "b"]
 
@@ -74,7 +74,7 @@ def test_functions_of_every_shape(server):
     assert raft.read(fsm.snapshot).result(PATIENCE) == b""
 
 
-def test_what_the_function_raises_is_the_callers_and_the_server_goes_on(server):
+def test_exception_in_read_function_goes_to_caller_and_server_continues(server):
     raft, _ = server
 
     with pytest.raises(KeyError, match="'c'"):
@@ -84,7 +84,7 @@ def test_what_the_function_raises_is_the_callers_and_the_server_goes_on(server):
     assert raft.apply(b"move").result(PATIENCE) > 0
 
 
-def test_it_can_be_awaited(server):
+def test_read_can_be_awaited(server):
     raft, _ = server
 
     async def client():
@@ -102,17 +102,17 @@ def generator(fsm):
 
 
 @pytest.mark.parametrize("function", [coroutine, generator, 7, None])
-def test_what_would_not_run_there_is_refused(server, function):
+def test_coroutine_generator_or_non_callable_is_rejected(server, function):
     with pytest.raises(ConfigError, match=r"read\("):
         server[0].read(function)
 
 
 @pytest.mark.parametrize("function", [lambda fsm: (n for n in fsm.applied), lambda fsm: coroutine(fsm)])
-def test_what_would_read_later_is_no_result(server, function):
+def test_lazy_result_is_rejected(server, function):
     assert "returned a" in str(server[0].read(function).exception(PATIENCE))
 
 
-def test_a_read_that_nobody_waits_for_any_more_is_never_called(server):
+def test_function_of_timed_out_read_is_never_called(server):
     raft, fsm = server
     fsm.gate.clear()
     raft.apply(b"move")
@@ -127,7 +127,7 @@ def test_a_read_that_nobody_waits_for_any_more_is_never_called(server):
     assert called == []
 
 
-def test_a_function_that_does_not_return_is_named(server, monkeypatch, caplog):
+def test_blocked_read_function_is_named_in_log_and_shutdown_error(server, monkeypatch, caplog):
     monkeypatch.setattr(read_index, "_LONG_READ", 0.02)
     raft, _ = server
     gate = threading.Event()
@@ -148,7 +148,7 @@ def test_a_function_that_does_not_return_is_named(server, monkeypatch, caplog):
         gate.set()
 
 
-def test_a_function_that_takes_longer_than_the_caller_has_is_named(server):
+def test_timeout_error_reports_that_read_function_is_still_running(server):
     raft, _ = server
     gate = threading.Event()
     try:

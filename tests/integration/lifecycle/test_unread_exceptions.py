@@ -1,4 +1,4 @@
-"""An exception that the state machine answered a command with, and that nobody looks at, leaves a trace."""
+"""Tests that an exception raised by the FSM for a command is logged if no caller retrieves it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SAID = "the exception was never retrieved"
 
 
 class Empty(Recorder):
-    """Has nothing to sell."""
+    """An FSM that raises for every command."""
 
     def apply(self, log):
         raise ValueError("the stock is empty")
@@ -30,7 +30,7 @@ class EmptyInBatches(Recorder, BatchingFSM):
 
 @pytest.fixture(autouse=True)
 def no_collector():
-    """What is said must not wait for the garbage collector, which a program may have switched off."""
+    """Disable the garbage collector. Applications may do so too, so the warning must not depend on it."""
     gc.disable()
     yield
     gc.enable()
@@ -41,7 +41,7 @@ def said(caplog):
 
 
 @pytest.mark.parametrize("fsm", [Empty, EmptyInBatches])
-def test_commands_that_raised_and_that_nobody_looks_at_are_counted_and_one_line_has_the_reason(fsm, caplog):
+def test_unread_exceptions_are_counted_and_logged_with_reason(fsm, caplog):
     with alone(fsm()) as raft:
         for _ in range(7):
             raft.apply(b"sell")
@@ -56,7 +56,7 @@ def test_commands_that_raised_and_that_nobody_looks_at_are_counted_and_one_line_
 
 
 @pytest.mark.parametrize("read", ["result", "exception", "response", "callback"])
-def test_an_exception_that_somebody_looked_at_is_not_complained_of(read, caplog):
+def test_retrieved_exception_is_not_logged(read, caplog):
     with alone(Empty()) as raft:
         future = raft.apply(b"sell")
         if read == "callback":
@@ -75,7 +75,7 @@ def test_an_exception_that_somebody_looked_at_is_not_complained_of(read, caplog)
     assert not said(caplog)
 
 
-def test_a_future_that_is_dropped_after_the_server_has_ended_is_told_of_too(caplog):
+def test_future_dropped_after_shutdown_is_logged(caplog):
     with alone(Empty()) as raft:
         future = raft.apply(b"sell")
         eventually(future.done, "it is answered")
@@ -86,7 +86,7 @@ def test_a_future_that_is_dropped_after_the_server_has_ended_is_told_of_too(capl
     assert len(said(caplog)) == 1
 
 
-def test_followers_count_what_their_state_machines_raise():
+def test_followers_count_fsm_exceptions():
     with Cluster(fsm=Empty) as cluster:
         leader = cluster.start().leader()
         assert isinstance(leader.raft.apply(b"sell").exception(PATIENCE), ValueError)
@@ -96,7 +96,7 @@ def test_followers_count_what_their_state_machines_raise():
             )
 
 
-def test_a_program_that_ends_with_an_unread_exception_prints_it_once_and_nothing_else(tmp_path):
+def test_unread_exception_at_interpreter_exit_is_printed_once(tmp_path):
     program = f"""
         import logging
         from pyraft import FSM, Raft

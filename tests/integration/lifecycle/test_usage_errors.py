@@ -1,4 +1,4 @@
-"""Small slips in how the library is used: an error that says what to do, or what was meant."""
+"""Tests that common usage mistakes produce errors that say how to fix them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def open_alone(folder, **options):
     ],
     ids=["a dict for settings", "an address for a transport", "a path for certificates"],
 )
-def test_a_thing_of_another_kind_is_refused(tmp_path, options, text):
+def test_argument_of_wrong_type_is_rejected(tmp_path, options, text):
     with pytest.raises(ConfigError, match=text):
         open_alone(tmp_path, **options)
 
@@ -53,14 +53,14 @@ class Streaming(Recorder):
 
 
 @pytest.mark.parametrize("kind", [Awaited, Yielding, Streaming])
-def test_a_state_machine_that_nobody_would_run_is_refused(tmp_path, kind):
-    """Calling it does nothing yet: commands would be acknowledged, and change nothing."""
+def test_fsm_with_async_or_generator_methods_is_rejected(tmp_path, kind):
+    """Calling such a method does not run its body, so commands would be acknowledged without being applied."""
     with pytest.raises(ConfigError, match=r"must be a plain function.*without async or yield"):
         open_alone(tmp_path, fsm=kind())
 
 
 class WithHelpers(Recorder):
-    """Names that mean something in other classes only."""
+    """An FSM with helper methods whose names are special only in other base classes."""
 
     def apply_batch(self, logs):
         yield from logs
@@ -69,19 +69,19 @@ class WithHelpers(Recorder):
         pass
 
 
-def test_methods_that_pyraft_does_not_call_are_left_alone(tmp_path):
+def test_methods_that_pyraft_does_not_call_are_not_validated(tmp_path):
     with open_alone(tmp_path, fsm=WithHelpers()) as raft:
         raft.wait_for_leader(PATIENCE)
         raft.apply(b"x").result(PATIENCE)
 
 
-def test_certificates_beside_a_transport_of_ones_own_are_refused(tmp_path):
-    """It would speak plain text."""
+def test_tls_argument_with_custom_transport_is_rejected(tmp_path):
+    """The transport would silently use plain text."""
     with pytest.raises(ConfigError, match=r"plain text\. Omit tls here and pass it to InmemTransport"):
         open_alone(tmp_path, tls=make_tls(tmp_path, "n1"))
 
 
-def test_in_a_coroutine_a_server_is_used_with_async_with(tmp_path):
+def test_async_with_works_in_coroutine(tmp_path):
     async def use():
         async with open_alone(tmp_path) as raft:
             await asyncio.to_thread(raft.wait_for_leader, PATIENCE)
@@ -91,7 +91,7 @@ def test_in_a_coroutine_a_server_is_used_with_async_with(tmp_path):
     assert asyncio.run(use()).wait_stopped(0)
 
 
-def test_in_a_coroutine_with_says_so_and_hides_no_error(tmp_path):
+def test_plain_with_in_coroutine_raises_without_masking_body_error(tmp_path):
     opened = []
 
     async def use(error):
@@ -108,7 +108,7 @@ def test_in_a_coroutine_with_says_so_and_hides_no_error(tmp_path):
     assert opened.pop().wait_stopped(PATIENCE)
 
 
-def test_an_error_that_a_users_transport_lets_out_costs_no_server(monkeypatch, caplog):
+def test_os_error_from_custom_transport_does_not_stop_server(monkeypatch, caplog):
     def refuse(*arguments):
         raise ConnectionRefusedError("no route")
 
@@ -129,7 +129,7 @@ def is_leader(member):
     return member.raft.state is RaftState.LEADER
 
 
-def test_one_address_may_be_cut_off_by_its_name():
+def test_partition_accepts_single_address():
     with Cluster(settings=config(0.2)) as cluster:
         former = cluster.start().leader()
 
@@ -141,12 +141,12 @@ def test_one_address_may_be_cut_off_by_its_name():
 @pytest.mark.parametrize(
     "error", [NotLeaderError("n2", "n1", "n1:1"), NotLeaderError("n2"), LogNotFoundError(5)]
 )
-def test_errors_say_the_same_in_another_process(error):
+def test_errors_survive_pickle_and_copy(error):
     for other in (pickle.loads(pickle.dumps(error)), copy.copy(error)):  # noqa: S301
         assert (type(other), str(other), vars(other)) == (type(error), str(error), vars(error))
 
 
-def test_settings_that_contradict_each_other_name_both_ways_out():
+def test_conflicting_settings_error_suggests_both_fixes():
     with pytest.raises(ConfigError, match=r"Use at most 0\.1, or a heartbeat_timeout of at least 0\.5"):
         Config(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.5)
 
@@ -165,7 +165,7 @@ def use(raft: Raft) -> list[object]:
 
 
 @pytest.mark.slow
-def test_type_checkers_take_our_futures_for_futures(tmp_path):
+def test_type_checker_accepts_raft_futures_as_futures(tmp_path):
     (tmp_path / "use.py").write_text(USE_OF_FUTURES)
     printed, errors, code = mypy.run(["--strict", "--config-file=", str(tmp_path / "use.py")])
     assert code == 0, printed + errors
