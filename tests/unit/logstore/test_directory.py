@@ -1,4 +1,4 @@
-"""What a store finds out about its directory while it has it open."""
+"""Tests that an open log store detects when its files are deleted, moved or replaced."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ FATES = {
 @pytest.mark.parametrize(
     ("happens", "finding"), FATES.items(), ids=lambda value: getattr(value, "__name__", "")
 )
-def test_a_directory_that_is_not_there_any_more_is_noticed_and_takes_no_vote(path, store, happens, finding):
+def test_missing_directory_is_detected_and_writes_fail(path, store, happens, finding):
     store.check_files()
 
     happens(path)
@@ -76,8 +76,8 @@ def test_a_directory_that_is_not_there_any_more_is_noticed_and_takes_no_vote(pat
 
 
 @pytest.mark.parametrize("goes_on", [False, True])
-def test_a_backup_that_is_copied_over_the_open_files_is_noticed(path, store, goes_on):
-    """They stay the same files, with an older content."""
+def test_backup_copied_over_open_files_is_detected(path, store, goes_on):
+    """The inodes stay the same, but the content is older."""
     backup = shutil.copytree(path, path.with_name("backup"))
     store.store_log(Log(2, 1, data=b"y"))
 
@@ -93,7 +93,7 @@ def test_a_backup_that_is_copied_over_the_open_files_is_noticed(path, store, goe
         store.check_files()
 
 
-def test_an_older_database_that_is_copied_over_the_open_one_is_noticed(path, store):
+def test_older_database_copied_over_open_one_is_detected(path, store):
     older = (path / "data.mdb").read_bytes()
     for number in range(3):
         store.set(b"vote", b"n%d" % number)
@@ -105,8 +105,8 @@ def test_an_older_database_that_is_copied_over_the_open_one_is_noticed(path, sto
         store.check_files()
 
 
-def test_ordinary_life_looks_like_nothing_of_that(path, store):
-    """Among it: transactions that change nothing, a full journal, a lock file that was taken for a leftover."""
+def test_normal_operation_is_not_reported_as_replacement(path, store):
+    """Covers empty transactions, a full journal, and a lock file deleted because it looked stale."""
     (path / "pyraft.lock").unlink()
     for index in range(2, 60):
         store.store_log(Log(index, 1, data=bytes(20_000)))
@@ -118,14 +118,14 @@ def test_ordinary_life_looks_like_nothing_of_that(path, store):
     store.check_files()
 
 
-def test_a_store_that_is_closed_has_no_directory_to_miss(path, store):
+def test_closed_store_ignores_deleted_directory(path, store):
     store.close()
     deleted(path)
 
     store.check_files()
 
 
-def test_a_directory_that_may_not_be_looked_at_is_not_gone(store, monkeypatch):
+def test_permission_error_is_not_reported_as_missing_directory(store, monkeypatch):
     def refuse(path):
         raise PermissionError(13, "Permission denied", str(path))
 
@@ -134,7 +134,7 @@ def test_a_directory_that_may_not_be_looked_at_is_not_gone(store, monkeypatch):
     store.check_files()
 
 
-def test_a_cache_in_front_of_the_store_passes_the_question_on(path, store):
+def test_log_cache_delegates_check_files(path, store):
     deleted(path)
 
     with pytest.raises(StorageError, match="was deleted or moved"):

@@ -1,4 +1,4 @@
-"""The journal against power cuts and damage, sector by sector."""
+"""Sector-level tests of the journal under power loss and corruption."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def opened(path, epoch=1, identity=IDENTITY):
 
 
 def reopened(path, epoch=1):
-    """What a restart finds."""
+    """Reopen the journal and return the recovered records."""
     found = opened(path, epoch)
     found.close()
     return found.records
@@ -44,7 +44,7 @@ def append(journal, record):
 
 
 def tear(path, record, sectors, epoch=1):
-    """Append ``record``, of which a power cut lets only these sectors reach the disk."""
+    """Append ``record``, simulating a power loss in which only ``sectors`` reach the disk."""
     unfinished = opened(path, epoch)
     kept = []
     unfinished._write = lambda blocks, at: kept.append((blocks, at))
@@ -58,11 +58,11 @@ def tear(path, record, sectors, epoch=1):
 
 
 def record_of(sectors, seed=1):
-    """A record that fills so many sectors."""
+    """Return a record that fills exactly ``sectors`` sectors."""
     return random.Random(seed).randbytes(sectors * CONTENT - 4)
 
 
-def test_records_are_found_again_in_order(path):
+def test_records_are_recovered_in_order(path):
     records = [b"one", record_of(1), record_of(2), b"", record_of(9), b"x" * (CONTENT - 3)]
     first = opened(path)
     for record in records[:3]:
@@ -77,7 +77,7 @@ def test_records_are_found_again_in_order(path):
     assert reopened(path) == records
 
 
-def test_a_record_takes_room_until_the_next_epoch(path):
+def test_space_is_reclaimed_in_next_epoch(path):
     file = opened(path)
     count = 0
     while file.has_room(100):
@@ -93,7 +93,7 @@ def test_a_record_takes_room_until_the_next_epoch(path):
     assert reopened(path, epoch=2) == [b"later"]
 
 
-def test_a_record_may_fill_all_there_is_and_not_more(path, monkeypatch):
+def test_record_may_fill_journal_exactly(path, monkeypatch):
     monkeypatch.setattr(journal, "LARGEST_RECORD", SIZE)
     room = (SIZE - BLOCK) // SECTOR * CONTENT - 4
     file = opened(path)
@@ -104,25 +104,25 @@ def test_a_record_may_fill_all_there_is_and_not_more(path, monkeypatch):
     assert reopened(path) == [b"r" * room]
 
 
-def test_what_is_larger_than_a_record_may_be_has_no_room(path):
+def test_oversized_record_does_not_fit(path):
     file = opened(path)
     assert not file.has_room(journal.LARGEST_RECORD + 1)
     file.close()
 
 
-def test_writes_wait_for_the_disk(path):
+def test_sync_journal_is_opened_with_o_dsync(path):
     for sync in (True, False):
         file = Journal(path, IDENTITY, 1, sync)
         assert bool(fcntl.fcntl(file._fd, fcntl.F_GETFL) & os.O_DSYNC) is sync
         file.close()
 
 
-# Power cuts
+# Power loss
 
 
 @pytest.mark.parametrize("before", [[], [b"acknowledged", record_of(3, seed=9)]])
 @pytest.mark.parametrize("stale", [False, True], ids=["on blank sectors", "on an older epoch"])
-def test_whatever_a_power_cut_leaves_of_a_record_what_was_acknowledged_is_there(path, before, stale):
+def test_acknowledged_records_survive_any_torn_write(path, before, stale):
     if stale:
         old = opened(path)
         while old.has_room(100):
@@ -147,22 +147,22 @@ def test_whatever_a_power_cut_leaves_of_a_record_what_was_acknowledged_is_there(
             assert reopened(path, epoch) == before + [record] * (count == 5) + [b"later"]
 
 
-def test_two_torn_records_do_not_make_one(path):
-    """The leftovers of the first have the tags that the second one would have."""
+def test_two_torn_records_do_not_combine_into_one(path):
+    """The sectors left by the first record have the same tags as those of the second."""
     first, second = record_of(4, seed=1), record_of(4, seed=2)
     tear(path, first, [1, 2])
     tear(path, second, [0, 3])
     assert reopened(path) == []
 
 
-def test_leftovers_are_erased_wherever_they_are(path):
+def test_torn_sectors_are_erased_on_recovery(path):
     new = path.read_bytes()
     tear(path, record_of(20), [0, 5, 17])
     assert reopened(path) == []
     assert path.read_bytes() == new
 
 
-def test_the_erasing_of_leftovers_may_be_torn_itself(path):
+def test_recovery_tolerates_torn_erase(path):
     new = path.read_bytes()
     tear(path, record_of(9), [0, 5, 8])
     for sector in (8, 0):
@@ -176,7 +176,7 @@ def test_the_erasing_of_leftovers_may_be_torn_itself(path):
     assert path.read_bytes() == new
 
 
-def test_no_block_of_an_acknowledged_record_is_written_again(path):
+def test_blocks_of_acknowledged_records_are_never_rewritten(path):
     file = opened(path)
     written = []
     write = file._write
@@ -191,17 +191,17 @@ def test_no_block_of_an_acknowledged_record_is_written_again(path):
         end += size
 
 
-# Damage
+# Corruption
 
 
-def test_a_changed_byte_is_found_or_harmless(path):
+def test_flipped_bit_is_detected_or_harmless(path):
     records = [b"first", record_of(2), record_of(10)]
     file = opened(path)
     for record in records:
         append(file, record)
     file.close()
     healthy = path.read_bytes()
-    every_ends = [*range(64), *range(CONTENT - 4, SECTOR)]  # of a sector: lengths, bytes, checksums, tags
+    every_ends = [*range(64), *range(CONTENT - 4, SECTOR)]  # lengths, data, checksums and tags
     for at in (sector * SECTOR + place for sector in range(7 * BLOCK // SECTOR) for place in every_ends):
         damaged = bytearray(healthy)
         damaged[at] ^= 1 << at % 8
@@ -214,7 +214,7 @@ def test_a_changed_byte_is_found_or_harmless(path):
 
 @pytest.mark.parametrize("sector", range(10))
 @pytest.mark.parametrize("garbage", ["random", "zeros at its end", "zeros in its middle"])
-def test_a_sector_of_the_last_record_that_is_neither_it_nor_what_was_before_is_damage(path, sector, garbage):
+def test_garbage_sector_in_last_record_is_corruption(path, sector, garbage):
     file = opened(path)
     append(file, record_of(10))
     file.close()
@@ -233,7 +233,7 @@ def test_a_sector_of_the_last_record_that_is_neither_it_nor_what_was_before_is_d
         opened(path)
 
 
-def test_a_record_that_is_gone_from_the_middle_is_missed(path):
+def test_missing_middle_record_is_detected(path):
     file = opened(path)
     for record in (b"one", b"two", b"three"):
         append(file, record)
@@ -246,7 +246,7 @@ def test_a_record_that_is_gone_from_the_middle_is_missed(path):
 
 
 @pytest.mark.parametrize("lost", [range(3), range(2, 3)], ids=["all", "the last"])
-def test_records_that_the_disk_gives_as_zeros_are_missed(path, lost):
+def test_zeroed_records_are_detected(path, lost):
     file = opened(path)
     for record in (b"one", b"two", b"three"):
         append(file, record)
@@ -259,7 +259,7 @@ def test_records_that_the_disk_gives_as_zeros_are_missed(path, lost):
         opened(path)
 
 
-def test_a_journal_of_the_first_kind_has_zeros_where_nothing_was_written(path):
+def test_version_1_journal_with_zeroed_free_space_is_usable(path):
     file = opened(path)
     append(file, b"one")
     file.close()
@@ -275,7 +275,7 @@ def test_a_journal_of_the_first_kind_has_zeros_where_nothing_was_written(path):
     assert reopened(path) == [b"one", b"two"]
 
 
-def test_a_database_that_is_older_than_its_journal_is_found(path):
+def test_database_older_than_journal_is_detected(path):
     file = opened(path)
     append(file, b"of the first epoch")
     file.begin(2)
@@ -285,7 +285,7 @@ def test_a_database_that_is_older_than_its_journal_is_found(path):
         opened(path, epoch=1)
 
 
-def test_void_records_do_not_count(path):
+def test_records_from_previous_epoch_are_ignored(path):
     file = opened(path)
     for record in (b"one", b"two"):
         append(file, record)
@@ -311,13 +311,13 @@ def test_void_records_do_not_count(path):
     ],
     ids=["missing", "empty", "cut off", "longer", "zeros", "foreign"],
 )
-def test_a_file_that_is_not_the_journal_is_refused(path, change, finding):
+def test_invalid_journal_file_is_rejected(path, change, finding):
     change(path)
     with pytest.raises(JournalDamage, match=finding):
         opened(path)
 
 
-def test_a_write_that_the_disk_takes_half_of_is_an_error(path, monkeypatch):
+def test_short_write_raises_error(path, monkeypatch):
     file = opened(path)
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: len(data) - 1)
     with pytest.raises(OSError, match="only 4095 of 4096"):
@@ -327,7 +327,7 @@ def test_a_write_that_the_disk_takes_half_of_is_an_error(path, monkeypatch):
     file.close()
 
 
-def test_a_record_that_says_it_is_longer_than_the_file_is_damage(path):
+def test_record_length_beyond_file_is_corruption(path):
     blocks = journal._in_sectors((10**6).to_bytes(4, "little") + b"x", IDENTITY, journal._tag(1, 0))
     with path.open("r+b") as file:
         file.seek(BLOCK)

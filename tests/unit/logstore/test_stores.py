@@ -1,4 +1,4 @@
-"""The shipped stores keep the promises of base.py, and the cache never runs ahead of its store."""
+"""Tests that the built-in log stores conform to the contract and that LogCache never gets ahead of its store."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ STORES = {
 
 
 @pytest.mark.parametrize(("open_store", "durable"), STORES.values(), ids=STORES)
-def test_every_shipped_store_keeps_the_promises(open_store, durable, tmp_path):
+def test_every_built_in_store_passes_conformance_check(open_store, durable, tmp_path):
     check_log_store(open_store, tmp_path, durable=durable)
 
 
 @pytest.mark.parametrize(("open_store", "durable"), STORES.values(), ids=STORES)
-def test_nothing_is_read_behind_what_is_too_large(open_store, durable, tmp_path):
+def test_get_logs_stops_reading_once_max_bytes_is_exceeded(open_store, durable, tmp_path):
     store = open_store(tmp_path)
     store.store_logs([Log(1, 1, data=b"large")])
 
@@ -41,7 +41,7 @@ def test_importing_the_package_does_not_import_lmdb():
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_only_names_that_exist_are_offered():
+def test_unknown_package_attribute_raises_attribute_error():
     import pyraft.logstore
 
     with pytest.raises(AttributeError):
@@ -53,7 +53,7 @@ def entries(first, last, term=1):
 
 
 class CountingStore(InmemStore):
-    """Counts reads that reach it, and fails writes on request."""
+    """A log store that counts reads and fails writes while ``failing`` is set."""
 
     reads = 0
     failing = False
@@ -73,7 +73,7 @@ class CountingStore(InmemStore):
 
 
 @pytest.mark.parametrize("capacity", [0, -1])
-def test_a_cache_without_room_is_refused(capacity):
+def test_cache_capacity_must_be_positive(capacity):
     with pytest.raises(ConfigError, match=f"capacity must be positive, got {capacity}"):
         LogCache(capacity, InmemStore())
 
@@ -92,8 +92,8 @@ def test_recent_entries_come_from_the_cache_and_older_ones_from_the_store():
     assert store.reads == 2
 
 
-def test_an_entry_that_the_store_refused_is_not_cached():
-    # Served from memory, it would be replicated and counted as if it were on this disk.
+def test_entry_is_not_cached_when_store_write_fails():
+    # A cached entry would be replicated and counted as durable although it is not on disk.
     store = CountingStore()
     cache = LogCache(4, store)
     store.failing = True
@@ -105,7 +105,7 @@ def test_an_entry_that_the_store_refused_is_not_cached():
         cache.get_log(1)
 
 
-def test_deleting_any_range_empties_the_ring():
+def test_deleting_any_range_clears_the_cache():
     store = CountingStore()
     cache = LogCache(8, store)
     cache.store_logs(entries(1, 8))
@@ -118,7 +118,7 @@ def test_deleting_any_range_empties_the_ring():
         cache.get_log(1)
 
 
-def test_a_truncated_entry_is_not_served_from_the_ring():
+def test_truncated_entry_is_not_served_from_cache():
     cache = LogCache(8, InmemStore())
     cache.store_logs(entries(1, 8))
 
@@ -129,7 +129,7 @@ def test_a_truncated_entry_is_not_served_from_the_ring():
         cache.get_log(7)
 
 
-def test_the_cache_passes_on_what_its_store_can():
+def test_cache_delegates_optional_methods_to_store():
     class Monotonic(InmemStore):
         closed = False
 
@@ -163,8 +163,8 @@ def truncate_and_append(store):
     ],
     ids=["delete_range, store_logs", "replace_suffix", "store_logs"],
 )
-def test_a_view_taken_before_a_truncation_stays_one_log(change):
-    # A reader between two entries must not go on with another leader's.
+def test_view_taken_before_truncation_stays_consistent(change):
+    # A reader must not switch to another leader's entries in the middle of a read.
     store = InmemStore()
     store.store_logs(entries(1, 4))
     view = store._view

@@ -1,4 +1,4 @@
-"""The executor under gRPC's server."""
+"""Tests for the executor used by the gRPC server."""
 
 import threading
 import time
@@ -11,7 +11,9 @@ from pyraft.runtime.threads import ThreadRuntime
 
 
 class Limited(ThreadRuntime):
-    """Starts no thread while it is ``full``, as when the process has as many as it may."""
+    """A runtime that cannot start threads while ``full`` is set, as if the process had reached its thread
+    limit.
+    """
 
     full = False
 
@@ -56,8 +58,8 @@ def test_results_and_exceptions_are_delivered(make):
         workers.submit(lambda: 1 / 0).result(10)
 
 
-def test_the_end_of_threads_is_waited_for_in_the_order_in_which_they_began(make):
-    """Or a simulation would not repeat."""
+def test_threads_are_joined_in_start_order(make):
+    """Any other order would make simulations nondeterministic."""
     workers, gate = make(limit=12), threading.Event()
     jobs = [workers.submit(gate.wait, 10) for _ in range(12)]
 
@@ -68,7 +70,7 @@ def test_the_end_of_threads_is_waited_for_in_the_order_in_which_they_began(make)
     assert joined == [f"test-workers-{number}" for number in range(1, 13)]
 
 
-def test_threads_are_made_when_all_are_busy_up_to_the_limit(make):
+def test_threads_start_on_demand_up_to_the_limit(make):
     workers, gate, started = make(limit=3), threading.Event(), SimpleQueue()
     jobs = [workers.submit(lambda: (started.put(1), gate.wait(10))) for _ in range(8)]
     for _ in range(3):
@@ -80,12 +82,12 @@ def test_threads_are_made_when_all_are_busy_up_to_the_limit(make):
         job.result(10)
 
 
-def test_one_thread_does_what_comes_one_after_the_other(make):
+def test_sequential_jobs_reuse_one_thread(make):
     workers = make()
     names = set()
     for _ in range(20):
         names.add(workers.submit(lambda: threading.current_thread().name).result(10))
-        # The result is out just before the thread is free.
+        # The result is set just before the thread becomes idle.
         deadline = time.monotonic() + 10
         while not workers._idle:
             assert time.monotonic() < deadline
@@ -93,7 +95,7 @@ def test_one_thread_does_what_comes_one_after_the_other(make):
     assert len(names) == 1
 
 
-def test_idle_threads_end(make):
+def test_idle_threads_exit(make):
     workers = make(idle_seconds=0.01)
     workers.submit(int).result(10)
     deadline = time.monotonic() + 10
@@ -103,7 +105,7 @@ def test_idle_threads_end(make):
     assert workers.submit(int).result(10) == 0
 
 
-def test_many_submitters_while_threads_come_and_go(make):
+def test_concurrent_submits_succeed_while_threads_start_and_exit(make):
     workers, results = make(idle_seconds=0.0005, limit=3), SimpleQueue()
 
     def submit():
@@ -116,7 +118,7 @@ def test_many_submitters_while_threads_come_and_go(make):
     assert all(results.get(timeout=10) for _ in range(6 * 200))
 
 
-def test_shutdown_ends_idle_and_busy_threads(make):
+def test_shutdown_stops_idle_and_busy_threads(make):
     workers, gate = make(), threading.Event()
     workers.submit(gate.wait, 10)
     workers.submit(int).result(10)
@@ -128,7 +130,7 @@ def test_shutdown_ends_idle_and_busy_threads(make):
     assert not running()
 
 
-def test_a_thread_that_cannot_be_started_does_not_count(make, runtime):
+def test_failed_thread_start_does_not_count_toward_limit(make, runtime):
     workers = make(limit=2)
     runtime.full = True
     for _ in range(3):
@@ -138,7 +140,7 @@ def test_a_thread_that_cannot_be_started_does_not_count(make, runtime):
     assert workers.submit(int).result(10) == 0
 
 
-def test_patient_ones_start_a_job_once_there_is_a_thread_for_it(make, runtime):
+def test_retrying_executor_runs_jobs_once_threads_can_start(make, runtime):
     workers = make(PatientWorkers)
     workers.open()
     runtime.full = True
@@ -150,7 +152,7 @@ def test_patient_ones_start_a_job_once_there_is_a_thread_for_it(make, runtime):
     assert [job.result(10) for job in jobs] == [0, 1, 2]
 
 
-def test_patient_ones_end_while_there_is_no_thread(make, runtime):
+def test_retrying_executor_shuts_down_while_threads_cannot_start(make, runtime):
     workers = make(PatientWorkers)
     workers.open()
     runtime.full = True

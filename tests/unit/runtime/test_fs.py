@@ -1,4 +1,4 @@
-"""What makes bytes and names survive a power cut, and which disks cannot promise it."""
+"""Tests for durable file writes, network file system detection and disk error messages."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from pyraft.runtime import fs as mounts
 
 @pytest.fixture
 def mac(monkeypatch):
-    """The calls of F_FULLFSYNC, on a system that has it."""
+    """Simulate macOS and return the list of F_FULLFSYNC calls."""
     calls = []
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", lambda fd, what: calls.append((fd, what)))
     return calls
 
 
-def test_on_a_mac_files_and_directories_are_flushed_to_the_platter(mac, monkeypatch, tmp_path):
-    monkeypatch.setattr(os, "fsync", None)  # which only hands the bytes to the disk there
+def test_macos_uses_fullfsync_for_files_and_directories(mac, monkeypatch, tmp_path):
+    monkeypatch.setattr(os, "fsync", None)  # on macOS, fsync does not flush the drive's cache
 
     fs.write_durably(tmp_path / "file", b"content")
 
-    assert [what for _, what in mac] == [51, 51]  # the file, and the directory that names it
+    assert [what for _, what in mac] == [51, 51]  # the file and its directory
 
 
 @pytest.mark.parametrize(("code", "is_refused"), [(errno.ENOTSUP, False), (errno.EIO, True)])
-def test_a_disk_that_knows_no_full_flush_gets_the_other_and_one_that_fails_is_an_error(
+def test_unsupported_fullfsync_falls_back_but_io_error_is_raised(
     mac, monkeypatch, tmp_path, code, is_refused
 ):
     synced = []
@@ -55,7 +55,7 @@ def test_a_disk_that_knows_no_full_flush_gets_the_other_and_one_that_fails_is_an
     assert synced == ([] if is_refused else [7])
 
 
-def test_nobody_flushes_in_another_way():
+def test_only_fs_module_calls_fsync():
     package = Path(pyraft.__file__).parent
     found = [
         path.name for path in package.rglob("*.py") if re.search(r"os\.f(data)?sync\(", path.read_text())
@@ -86,18 +86,18 @@ MOUNTS = r"""22 28 0:21 / /proc rw,relatime - proc proc rw
         "/mnt/hidden/n1": "fuse.sshfs",
     }.items(),
 )
-def test_the_mount_table_says_which_file_system_a_path_is_on(path, kind):
+def test_file_system_type_is_read_from_mount_table(path, kind):
     assert mounts.file_system_of(path, MOUNTS) == kind
 
 
-def test_a_table_that_says_nothing_is_no_reason_to_warn(monkeypatch, tmp_path):
+def test_unreadable_mount_table_gives_no_warning(monkeypatch, tmp_path):
     assert mounts.file_system_of("/x", "garbage\n\n1 2 3") is None
     monkeypatch.setattr(mounts, "_MOUNTS", tmp_path / "missing")
     assert mounts.network_file_system(tmp_path) is None
 
 
 @pytest.mark.parametrize(("kind", "lines"), [("nfs4", 1), ("9p", 1), ("cifs", 1), ("ext4", 0)])
-def test_a_store_on_a_network_file_system_says_what_that_means(monkeypatch, tmp_path, caplog, kind, lines):
+def test_store_warns_on_network_file_system(monkeypatch, tmp_path, caplog, kind, lines):
     table = tmp_path / "mountinfo"
     table.write_text(
         f"28 1 254:0 / / rw - ext4 /dev/vda rw\n29 28 0:50 / {tmp_path.resolve()} rw - {kind} files:/ rw\n"
@@ -121,7 +121,7 @@ REMEDIES = {
 
 
 @pytest.mark.parametrize(("code", "remedy"), REMEDIES.items())
-def test_an_error_of_the_disk_names_the_place_and_what_to_do(code, remedy):
+def test_disk_error_includes_path_and_advice(code, remedy):
     with pytest.raises(StorageError) as caught, fs.disk_errors("cannot open /srv/n1"):
         raise OSError(code, os.strerror(code))
 

@@ -1,4 +1,4 @@
-"""What a server says of a process in which it could not work: at once, instead of hanging."""
+"""Tests that a server fails immediately, instead of hanging, in an unsupported process environment."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ for attempt in (
 
 @pytest.mark.parametrize("library", PATCHES)
 @pytest.mark.parametrize("first", ["the patch", "pyraft"])
-def test_patched_threads_are_refused_by_name_before_anything_waits(tmp_path, library, first):
+def test_monkey_patched_threads_are_rejected_with_library_name(tmp_path, library, first):
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"{library} is not installed here")
     program = PATCHES[library] + "\n" + OPENED
@@ -75,18 +75,18 @@ def test_patched_threads_are_refused_by_name_before_anything_waits(tmp_path, lib
 
 
 def of_gevent(*args):
-    """Looks as what gevent puts in the place of a function of Python's."""
+    """Stand in for a function that gevent has monkey-patched."""
 
 
 of_gevent.__module__ = "gevent.thread"
 
 
-def test_what_took_a_functions_place_is_known_by_its_home():
+def test_patching_library_is_identified_by_module_name():
     assert process.replaced_by(threading.Lock, of_gevent) == "gevent"
     assert process.replaced_by(threading.Lock, threading.Thread, object()) is None
 
 
-def test_patched_threads_are_refused_without_gevent_being_there(monkeypatch, tmp_path):
+def test_patched_threads_are_rejected_without_gevent_installed(monkeypatch, tmp_path):
     monkeypatch.setattr(process._thread, "start_new_thread", of_gevent)
 
     for attempt in (
@@ -99,7 +99,7 @@ def test_patched_threads_are_refused_without_gevent_being_there(monkeypatch, tmp
     assert not (tmp_path / "n1").exists()
 
 
-def test_patched_sockets_are_refused_by_the_transport_that_needs_real_ones(monkeypatch):
+def test_patched_sockets_are_rejected_only_by_tcp_transport(monkeypatch):
     monkeypatch.setattr(process.select, "select", of_gevent)
 
     with pytest.raises(ConfigError, match="gevent has replaced Python's sockets"):
@@ -107,7 +107,7 @@ def test_patched_sockets_are_refused_by_the_transport_that_needs_real_ones(monke
     GrpcTransport("127.0.0.1:0").close()
 
 
-def test_a_python_without_its_global_lock_is_refused_with_the_switch_that_helps(monkeypatch, tmp_path):
+def test_disabled_gil_is_rejected_with_advice(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
     transport = InmemTransport(InmemNetwork(), "n1")
 

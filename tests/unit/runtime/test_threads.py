@@ -1,4 +1,4 @@
-"""Inbox, NotifyChannel, Signal, Task: the few places where threads meet."""
+"""Tests for the threading primitives: Inbox, NotifyChannel, Signal and Task."""
 
 import asyncio
 import sys
@@ -24,7 +24,7 @@ def later(seconds=PATIENCE):
 # -- inbox: order and deadline --
 
 
-def test_events_come_out_in_the_order_in_which_they_went_in():
+def test_events_are_delivered_in_fifo_order():
     inbox = ThreadInbox()
     for event in "abc":
         inbox.put(event)
@@ -48,7 +48,7 @@ def test_before_the_deadline_an_event_is_delivered():
     assert inbox.take(later()) == "a"
 
 
-def test_an_empty_inbox_gives_none_at_the_deadline():
+def test_empty_inbox_returns_none_at_deadline():
     inbox = ThreadInbox()
     deadline = later(0.01)
 
@@ -65,8 +65,8 @@ def test_an_event_that_wakes_the_owner_is_delivered_before_the_deadline():
     assert joined() == "a"
 
 
-def test_what_was_queued_when_the_deadline_had_passed_is_delivered_and_then_none():
-    # Time that the owner itself spent elsewhere must not look like silence.
+def test_queued_events_are_delivered_before_expired_deadline_is_reported():
+    # Time that the owner spent on other work must not be mistaken for a lack of events.
     inbox = ThreadInbox()
     for event in "abc":
         inbox.put(event)
@@ -75,7 +75,7 @@ def test_what_was_queued_when_the_deadline_had_passed_is_delivered_and_then_none
 
 
 def test_a_flood_cannot_starve_a_timer():
-    # Each event brings another one, as a busy client's does.
+    # Each event produces another, as with a busy client.
     inbox = ThreadInbox()
     inbox.put(0)
     inbox.put(0)
@@ -92,7 +92,7 @@ def test_a_flood_cannot_starve_a_timer():
     assert event is None
 
 
-def test_after_none_the_flood_is_delivered_again_until_the_next_deadline():
+def test_delivery_resumes_after_deadline_is_reported():
     inbox = ThreadInbox()
     inbox.put("a")
     assert inbox.take(LONG_AGO) == "a"
@@ -102,8 +102,8 @@ def test_after_none_the_flood_is_delivered_again_until_the_next_deadline():
     assert inbox.take(LONG_AGO) == "b"
 
 
-def test_a_deadline_that_was_moved_while_overdue_begins_anew():
-    # A follower moves its deadline with each heartbeat among what was queued.
+def test_moving_expired_deadline_resets_it():
+    # A follower moves its deadline for each queued heartbeat.
     inbox = ThreadInbox()
     for event in "abc":
         inbox.put(event)
@@ -117,7 +117,7 @@ def test_a_deadline_that_was_moved_while_overdue_begins_anew():
 # -- inbox: closing --
 
 
-def test_closing_disposes_of_what_is_inside_and_of_what_comes_later():
+def test_close_disposes_of_queued_and_later_events():
     inbox = ThreadInbox()
     disposed = []
     inbox.put("a")
@@ -178,7 +178,7 @@ def test_an_event_put_right_before_or_after_close_drains_is_disposed_of_exactly_
     assert disposed == ["a"]
 
 
-def test_whatever_many_threads_put_while_it_closes_is_taken_or_disposed_of_once():
+def test_events_racing_with_close_are_taken_or_disposed_of_exactly_once():
     for _ in range(20):
         inbox = ThreadInbox()
         disposed = []
@@ -199,7 +199,7 @@ def test_whatever_many_threads_put_while_it_closes_is_taken_or_disposed_of_once(
         assert sorted(taken + disposed) == [base + n for base in (0, 100, 200) for n in range(50)]
 
 
-def test_events_that_vanish_because_another_thread_closed_the_inbox_end_in_none():
+def test_take_returns_none_after_another_thread_closes_inbox():
     inbox = ThreadInbox()
     inbox.put("a")
     inbox.put("b")
@@ -214,7 +214,7 @@ def test_events_that_vanish_because_another_thread_closed_the_inbox_end_in_none(
 
 
 class Consumer:
-    """Shared state, and whoever reads it after a poke."""
+    """Shared state and a consumer that reads it after each notification."""
 
     def __init__(self):
         self.inbox = ThreadInbox()
@@ -227,13 +227,13 @@ class Consumer:
         self.channel.poke()
 
     def consume_all(self):
-        """As roles do: take, clear the mark, read until caught up."""
+        """Consume as the roles do: take the event, clear the flag, then read the state."""
         while self.inbox.take(LONG_AGO) is not None:
             self.channel.clear()
             self.seen = self.news
 
 
-def test_many_pokes_are_one_event():
+def test_notifications_are_coalesced():
     c = Consumer()
     for _ in range(5):
         c.produce()
@@ -242,19 +242,19 @@ def test_many_pokes_are_one_event():
     assert c.inbox.take(LONG_AGO) is None
 
 
-def test_a_poke_between_taking_the_event_and_clearing_the_mark_is_not_lost():
+def test_notification_between_take_and_clear_is_not_lost():
     c = Consumer()
     c.produce()
 
     assert c.inbox.take(LONG_AGO) == "look"
-    c.produce()  # dropped, because the mark is still set
+    c.produce()  # dropped because the flag is still set
     c.channel.clear()
-    c.seen = c.news  # and yet seen, because reading comes after clearing
+    c.seen = c.news  # still seen, because the read follows the clear
 
     assert c.seen == 2
 
 
-def test_a_poke_between_clearing_the_mark_and_reading_makes_the_consumer_look_again():
+def test_notification_between_clear_and_read_wakes_consumer_again():
     c = Consumer()
     c.produce()
 
@@ -266,7 +266,7 @@ def test_a_poke_between_clearing_the_mark_and_reading_makes_the_consumer_look_ag
     assert c.inbox.take(later()) == "look"
 
 
-def test_a_poke_after_reading_makes_the_consumer_look_again():
+def test_notification_after_read_wakes_consumer_again():
     c = Consumer()
     c.produce()
     c.consume_all()
@@ -277,9 +277,9 @@ def test_a_poke_after_reading_makes_the_consumer_look_again():
     assert c.seen == 2
 
 
-def test_a_consumer_that_clears_the_mark_in_the_middle_of_a_poke_misses_nothing():
-    # A poke has set the mark and not queued its event yet.  Right then the consumer clears the
-    # mark for another reason and looks, and another producer has news.
+def test_clearing_flag_during_notification_loses_nothing():
+    # A producer has set the flag but not yet queued its event. At that moment the consumer clears the flag
+    # for another reason and reads the state, and a second producer updates it.
     c = Consumer()
 
     def middle(event):
@@ -296,12 +296,12 @@ def test_a_consumer_that_clears_the_mark_in_the_middle_of_a_poke_misses_nothing(
     assert c.seen == c.news == 2
 
 
-def test_a_poke_dropped_while_another_is_not_queued_yet_is_seen_when_that_one_is():
+def test_update_coalesced_with_pending_notification_is_seen():
     c = Consumer()
 
     def middle(event):
         c.channel._inbox = c.inbox
-        c.produce()  # finds the mark set
+        c.produce()  # finds the flag set
         assert c.inbox.take(LONG_AGO) is None
         c.inbox.put(event)
 
@@ -312,7 +312,7 @@ def test_a_poke_dropped_while_another_is_not_queued_yet_is_seen_when_that_one_is
     assert c.seen == c.news == 2
 
 
-def test_no_poke_is_lost_between_real_threads():
+def test_no_notification_is_lost_between_real_threads():
     c = Consumer()
     total = 2000
 
@@ -335,7 +335,7 @@ def test_no_poke_is_lost_between_real_threads():
     assert c.seen == total
 
 
-def test_a_poke_that_is_interrupted_leaves_no_mark(monkeypatch):
+def test_interrupted_notification_clears_flag(monkeypatch):
     class Interrupting(ThreadInbox):
         def put(self, event):
             if not interrupted:
@@ -356,7 +356,7 @@ def test_a_poke_that_is_interrupted_leaves_no_mark(monkeypatch):
 # -- signals --
 
 
-def test_a_signal_is_remembered():
+def test_signal_stays_set():
     signal = ThreadSignal()
     signal.set()
     signal.set()
@@ -366,13 +366,13 @@ def test_a_signal_is_remembered():
 
 
 @pytest.mark.parametrize("timeout", [0, -5, 0.001])
-def test_a_signal_that_does_not_come_times_out(timeout):
+def test_wait_on_unset_signal_times_out(timeout):
     assert not ThreadSignal().wait(timeout)
 
 
-def test_a_signal_wakes_whoever_waits():
+def test_signal_wakes_waiter():
     signal = ThreadSignal()
-    joined = in_thread(lambda: signal.wait(sys.float_info.max))  # more than the system can wait
+    joined = in_thread(lambda: signal.wait(sys.float_info.max))  # exceeds the platform's maximum timeout
 
     signal.set()
 
@@ -380,7 +380,7 @@ def test_a_signal_wakes_whoever_waits():
 
 
 def test_two_threads_may_set_a_signal_at_once():
-    # Both have seen that it has not happened yet.
+    # Both threads have seen the signal as unset.
     signal = ThreadSignal()
     signal._happened = False
     signal.set()
@@ -394,7 +394,7 @@ def test_two_threads_may_set_a_signal_at_once():
 # -- threads --
 
 
-def test_a_task_can_be_joined_and_says_where_it_is():
+def test_task_can_be_joined_and_reports_its_stack():
     leave = threading.Event()
 
     def wait_in_here():
@@ -414,7 +414,7 @@ def test_pyrafts_own_threads_must_not_wait():
     assert "pyraft-n1-fsm" in on_pyraft_thread(RUNTIME.must_not_wait)
 
 
-def test_a_thread_whose_loop_is_running_must_not_wait():
+def test_thread_with_running_event_loop_must_not_wait():
     async def main():
         return RUNTIME.must_not_wait()
 
@@ -422,7 +422,7 @@ def test_a_thread_whose_loop_is_running_must_not_wait():
     assert RUNTIME.must_not_wait() is None
 
 
-def test_a_server_is_refused_in_a_forked_child(monkeypatch):
+def test_fork_guard_rejects_use_in_forked_child(monkeypatch):
     guard = ForkGuard()
     guard.check("server n1")
 

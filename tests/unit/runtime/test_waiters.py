@@ -1,4 +1,4 @@
-"""Waiters: callers' threads wait until something that pyraft publishes has come true."""
+"""Tests for Waiters, which blocks callers' threads until a condition holds."""
 
 import asyncio
 
@@ -13,12 +13,12 @@ from tests.support.threads import in_thread, on_pyraft_thread
 RUNTIME = ThreadRuntime()
 
 
-def test_what_holds_already_needs_no_waiting():
+def test_true_condition_returns_without_waiting():
     assert Waiters(RUNTIME).wait_until(lambda: True, timeout=None)
     assert on_pyraft_thread(lambda: Waiters(RUNTIME).wait_until(lambda: True, None)) is True
 
 
-def test_news_wakes_everybody_who_waits():
+def test_notify_wakes_all_waiters():
     waiters, news = Waiters(RUNTIME), []
     joined = [in_thread(lambda: waiters.wait_until(lambda: bool(news), PATIENCE)) for _ in range(4)]
     eventually(lambda: len(waiters.signals) == 4, "all wait")
@@ -29,7 +29,7 @@ def test_news_wakes_everybody_who_waits():
     assert [join() for join in joined] == [True] * 4
 
 
-def test_news_of_something_else_does_not_end_a_wait():
+def test_wait_continues_while_condition_is_false():
     waiters, applied = Waiters(RUNTIME), [0]
     joined = in_thread(lambda: waiters.wait_until(lambda: applied[0] >= 3, PATIENCE))
 
@@ -41,8 +41,8 @@ def test_news_of_something_else_does_not_end_a_wait():
     assert joined() is True
 
 
-def test_news_between_the_look_and_the_waiting_is_not_lost():
-    # The condition comes true, and is told to nobody, right after it was looked at.
+def test_notification_between_check_and_wait_is_not_lost():
+    # The condition becomes true right after the first check, before the waiter is registered.
     waiters = Waiters(RUNTIME)
     looks = []
 
@@ -54,21 +54,21 @@ def test_news_between_the_look_and_the_waiting_is_not_lost():
 
 
 @pytest.mark.parametrize("timeout", [0, -1, 0.001])
-def test_a_wait_that_times_out_says_so_and_leaves_nothing_behind(timeout):
+def test_timed_out_wait_returns_false_and_unregisters(timeout):
     waiters = Waiters(RUNTIME)
 
     assert not waiters.wait_until(lambda: False, timeout)
     assert waiters.signals == []
 
 
-def test_what_comes_true_at_the_very_end_of_a_wait_counts():
+def test_condition_is_checked_once_more_at_timeout():
     waiters = Waiters(RUNTIME)
     looks = iter([False, False, True])
 
     assert waiters.wait_until(lambda: next(looks), timeout=0)
 
 
-def test_waiting_on_a_pyraft_thread_or_in_a_running_loop_is_refused():
+def test_waiting_on_pyraft_thread_or_in_event_loop_is_rejected():
     async def main():
         Waiters(RUNTIME).wait_until(lambda: False, 1)
 
@@ -79,12 +79,12 @@ def test_waiting_on_a_pyraft_thread_or_in_a_running_loop_is_refused():
         asyncio.run(main())
 
 
-def test_a_waiter_that_waits_again_at_once_does_not_keep_the_publisher():
+def test_notify_terminates_when_waiter_registers_again_immediately():
     waiters = Waiters(RUNTIME)
     woken = []
 
     class Eager:
-        """Looks as soon as it is woken, finds nothing, and waits again."""
+        """A waiter that registers again as soon as it is woken."""
 
         def set(self):
             woken.append(self)

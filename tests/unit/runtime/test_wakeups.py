@@ -1,4 +1,4 @@
-"""Crowds of threads are woken a few at a time, and nobody is forgotten."""
+"""Tests for the wakeup chain, which wakes a few threads at a time to avoid a thundering herd and loses none."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.support.threads import in_thread
 
 @pytest.fixture(autouse=True)
 def nobody_looks_for_itself(monkeypatch):
-    """Or a wake-up that is lost would only be late."""
+    """Disable fallback polling, which would hide a lost wakeup by merely delaying it."""
     monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 10 * PATIENCE)
 
 
 def are_all_free(lanes):
-    return len(lanes._free) >= WIDTH  # two that free one at once may both think that it is missing
+    return len(lanes._free) >= WIDTH  # two threads releasing at once may both add a lane
 
 
 class Sleeper:
@@ -48,13 +48,13 @@ def woken(sleepers):
 
 
 @pytest.mark.parametrize("count", [1, WIDTH, WIDTH + 1, 100])
-def test_as_many_are_woken_at_once_as_there_are_lanes(count):
+def test_one_waiter_per_lane_is_woken_at_once(count):
     _, sleepers = crowd(count)
 
     assert woken(sleepers) == [1] * min(count, WIDTH) + [0] * (count - WIDTH)
 
 
-def test_each_that_was_woken_lets_the_next_one_go_and_nobody_is_woken_twice():
+def test_each_woken_waiter_wakes_the_next_exactly_once():
     lanes, sleepers = crowd(100)
 
     for done in range(100):
@@ -65,10 +65,10 @@ def test_each_that_was_woken_lets_the_next_one_go_and_nobody_is_woken_twice():
     _, again = lanes, [Sleeper() for _ in range(WIDTH + 1)]
     for sleeper in again:
         lanes.wake(sleeper)
-    assert woken(again) == [1] * WIDTH + [0]  # all lanes are free again, and no more than before
+    assert woken(again) == [1] * WIDTH + [0]  # all lanes are free again, with no extras
 
 
-def test_who_does_not_sleep_any_more_is_passed_over():
+def test_waiter_that_already_left_is_skipped():
     lanes, _ = crowd(WIDTH)
     gone, next = Sleeper(is_asleep=False), Sleeper()
     lanes.wake(gone)
@@ -79,7 +79,7 @@ def test_who_does_not_sleep_any_more_is_passed_over():
     assert woken([gone, next]) == [1, 1]
 
 
-def test_a_lane_that_finds_nobody_asleep_is_free_again():
+def test_lane_is_freed_when_no_waiter_is_asleep():
     lanes = Lanes()
     for _ in range(3 * WIDTH):
         lanes.wake(Sleeper(is_asleep=False))
@@ -90,12 +90,12 @@ def test_a_lane_that_finds_nobody_asleep_is_free_again():
     assert sleeper.times_woken == 1
 
 
-def test_lanes_that_are_lost_come_back():
-    lanes, sleepers = crowd(3 * WIDTH)  # and none of those that were woken goes on
+def test_lost_lanes_are_restored():
+    lanes, sleepers = crowd(3 * WIDTH)  # none of the woken waiters passes its lane on
 
     lanes.mend()
     assert woken(sleepers) == [1] * 2 * WIDTH + [0] * WIDTH
-    for _ in range(3 * WIDTH):  # and now all go on
+    for _ in range(3 * WIDTH):  # now all of them do
         lanes.go_on()
 
     assert woken(sleepers) == [1] * 3 * WIDTH
@@ -105,9 +105,9 @@ def test_lanes_that_are_lost_come_back():
 @pytest.mark.parametrize(
     ("function", "is_freed_first"), [(Lanes.go_on, True), (Lanes.wake, False), (Lanes._take_lane, False)]
 )
-def test_whoever_comes_while_the_only_lane_is_freed_gets_it(function, is_freed_first):
+def test_waiter_arriving_while_only_lane_is_released_gets_it(function, is_freed_first):
     def make():
-        lanes, _ = crowd(WIDTH)  # of whom only one goes on
+        lanes, _ = crowd(WIDTH)  # only one of them passes its lane on
         late = Sleeper()
 
         def check():
@@ -121,14 +121,14 @@ def test_whoever_comes_while_the_only_lane_is_freed_gets_it(function, is_freed_f
     interrupted_at_each_line(function, make)
 
 
-# -- who is told when the line is empty --
+# -- the callback for an empty queue --
 
 
 def called(calls, name="done"):
     return lambda: calls.append(name)
 
 
-def test_where_nobody_is_on_the_way_nobody_is_told():
+def test_callback_is_not_registered_when_no_waiter_is_pending():
     calls = []
 
     assert not Lanes().then(called(calls))
@@ -138,12 +138,12 @@ def test_where_nobody_is_on_the_way_nobody_is_told():
 
 @pytest.mark.parametrize("width", [1, WIDTH])
 @pytest.mark.parametrize("count", [1, 2, WIDTH + 1])
-def test_whoever_empties_the_line_says_so_once(width, count):
+def test_callback_runs_once_when_queue_drains(width, count):
     lanes, calls = Lanes(width), []
     for _ in range(count):
         lanes.wake(Sleeper())
     assert lanes.then(called(calls))
-    left = max(count - width, 0)  # in the line; the others are on their way, the first of them finds it empty
+    left = max(count - width, 0)  # still queued; the others are already waking
 
     for _ in range(left):
         lanes.go_on()
@@ -155,7 +155,7 @@ def test_whoever_empties_the_line_says_so_once(width, count):
     assert not lanes.then(called(calls))
 
 
-def test_who_asks_again_is_told_once():
+def test_second_callback_replaces_the_first():
     lanes, calls = Lanes(1), []
     lanes.wake(Sleeper())
     assert lanes.then(called(calls, "first"))
@@ -169,9 +169,7 @@ def test_who_asks_again_is_told_once():
 @pytest.mark.parametrize(
     ("function", "is_asked_first"), [(Lanes.then, True), (Lanes.go_on, False), (Lanes._tell, False)]
 )
-def test_whoever_asks_while_the_last_one_comes_is_told_or_hears_that_nobody_is_there(
-    function, is_asked_first
-):
+def test_callback_racing_with_last_waiter_runs_if_and_only_if_registered(function, is_asked_first):
     def make():
         lanes, calls, answers = Lanes(1), [], []
         lanes.wake(Sleeper())
@@ -199,13 +197,13 @@ def narrow(count):
     return lanes, sleepers
 
 
-def test_a_line_that_is_slow_becomes_wide_and_later_narrow_again():
+def test_hurried_chain_widens_and_later_narrows_again():
     lanes, sleepers = narrow(200)
 
     lanes.hurry()
     assert sum(woken(sleepers)) == 1 + WIDTH
     assert not lanes.then(lambda: pytest.fail("it is not worth waiting for"))
-    for _ in range(200 + 1):  # the one that was on its way before, too
+    for _ in range(200 + 1):  # including the waiter woken before hurry()
         lanes.go_on()
     assert woken(sleepers) == [1] * 200
 
@@ -213,7 +211,7 @@ def test_a_line_that_is_slow_becomes_wide_and_later_narrow_again():
     for sleeper in later:
         lanes.wake(sleeper)
         lanes.go_on()
-    for _ in range(WIDTH):  # what is free is used up
+    for _ in range(WIDTH):  # use up the free lanes
         lanes.wake(Sleeper())
         lanes.go_on()
     last = [Sleeper() for _ in range(3)]
@@ -223,10 +221,10 @@ def test_a_line_that_is_slow_becomes_wide_and_later_narrow_again():
     assert lanes.then(lambda: None)
 
 
-def test_the_only_lane_is_found_again_once_nobody_has_gone_on_for_a_while():
+def test_only_lane_is_restored_after_chain_stalls():
     lanes, sleepers = narrow(4)
     lanes.look(100.0)
-    lanes.look(100.1)  # two looks soon after each other are not a while
+    lanes.look(100.1)  # too soon to count as a stall
     assert sum(woken(sleepers)) == 1
 
     lanes.look(100.0 + _STUCK_AFTER)
@@ -235,7 +233,7 @@ def test_the_only_lane_is_found_again_once_nobody_has_gone_on_for_a_while():
     assert sum(woken(sleepers)) == 2
     lanes.look(100.3 + 2 * _STUCK_AFTER)
     assert sum(woken(sleepers)) == 3
-    for _ in range(3):  # those who were held up go on after all
+    for _ in range(3):  # the delayed waiters finally continue
         lanes.go_on()
 
     assert woken(sleepers) == [1] * 4
@@ -243,7 +241,7 @@ def test_the_only_lane_is_found_again_once_nobody_has_gone_on_for_a_while():
     assert len(lanes._free) == 1
 
 
-def test_a_line_that_moves_is_not_mended():
+def test_chain_that_makes_progress_is_not_repaired():
     lanes, sleepers = narrow(9)
     for number in range(5):
         lanes.look(100.0 + number)
@@ -252,7 +250,7 @@ def test_a_line_that_moves_is_not_mended():
     assert sum(woken(sleepers)) == 6
 
 
-def test_a_lane_that_is_lost_with_nobody_in_line_is_found_again_too():
+def test_lost_lane_is_restored_when_queue_is_empty():
     lanes, _ = narrow(1)
     lanes.look(100.0)
     lanes.look(101.0)
@@ -261,7 +259,7 @@ def test_a_lane_that_is_lost_with_nobody_in_line_is_found_again_too():
     assert len(lanes._free) == 1
 
 
-def test_lanes_that_nobody_looks_after_are_open():
+def test_opened_chain_stays_wide():
     lanes, sleepers = narrow(WIDTH)
     lanes.open()
     assert woken(sleepers) == [1] * WIDTH
@@ -277,7 +275,7 @@ def test_lanes_that_nobody_looks_after_are_open():
     assert len(lanes._free) == WIDTH
 
 
-# -- those who wait in them --
+# -- CallerSignal --
 
 
 def signals(count):
@@ -285,7 +283,7 @@ def signals(count):
     return lanes, [CallerSignal(lanes) for _ in range(count)]
 
 
-def test_a_signal_that_was_set_before_needs_no_wait():
+def test_wait_on_set_signal_returns_immediately():
     lanes, [signal] = signals(1)
     signal.set()
     signal.set()
@@ -296,7 +294,7 @@ def test_a_signal_that_was_set_before_needs_no_wait():
 
 
 @pytest.mark.parametrize("timeout", [0, -5, 0.001])
-def test_a_signal_that_does_not_come_times_out_and_can_be_waited_for_again(timeout):
+def test_signal_can_be_waited_for_again_after_timeout(timeout):
     lanes, [signal] = signals(1)
 
     assert not signal.wait(timeout)
@@ -318,7 +316,7 @@ def all_are_woken(lanes, crowd):
     eventually(lambda: are_all_free(lanes), "the lanes are free again")
 
 
-def test_a_crowd_is_woken_whole():
+def test_all_of_many_waiters_are_woken():
     lanes, crowd = signals(200)
     all_are_woken(lanes, crowd)
 
@@ -328,7 +326,7 @@ def waits_at_most(signal, seconds):
     return True
 
 
-def test_waits_that_end_by_themselves_hold_up_nobody():
+def test_timed_out_waits_do_not_block_other_waiters():
     lanes, patient = signals(20)
     hasty = [CallerSignal(lanes) for _ in range(100)]
     rng = random.Random(1)
@@ -344,13 +342,13 @@ def test_waits_that_end_by_themselves_hold_up_nobody():
     eventually(lambda: are_all_free(lanes), "the lanes are free again")
 
 
-def test_a_wait_that_is_interrupted_lets_the_next_one_go():
+def test_interrupted_wait_wakes_next_waiter():
     lanes, [interrupted, next] = signals(2)
-    lanes._free.clear()  # all are in use, one of them by the first signal's waiter
+    lanes._free.clear()  # all lanes are in use, one by the first signal's waiter
 
     class Interrupting:
         def acquire(self, timeout):
-            assert interrupted.wake()  # it gets its lane, and
+            assert interrupted.wake()  # it gets a lane just before the interrupt
             raise KeyboardInterrupt
 
         def release(self):
@@ -367,10 +365,10 @@ def test_a_wait_that_is_interrupted_lets_the_next_one_go():
     assert waiting()
 
 
-def test_who_is_not_woken_looks_for_itself_and_mends_the_lanes(monkeypatch):
+def test_waiter_that_is_not_woken_polls_and_repairs_lanes(monkeypatch):
     monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 0.01)
     lanes, crowd = signals(3 * WIDTH)
-    lanes._free.clear()  # all are lost
+    lanes._free.clear()  # all lanes are lost
     all_are_woken(lanes, crowd)
 
 
@@ -378,7 +376,7 @@ def test_who_is_not_woken_looks_for_itself_and_mends_the_lanes(monkeypatch):
     "function", [CallerSignal.wait, CallerSignal._sleep, CallerSignal.set, CallerSignal.wake]
 )
 @pytest.mark.parametrize("intruder", ["sets it", "wakes it", "waits"])
-def test_set_and_wait_may_meet_anywhere(function, intruder):
+def test_set_and_wait_can_interleave_at_any_line(function, intruder):
     def make():
         lanes, [signal, other] = signals(2)
         other_waits = threading.Event()
@@ -407,11 +405,11 @@ def test_set_and_wait_may_meet_anywhere(function, intruder):
     interrupted_at_each_line(function, make)
 
 
-def test_who_leaves_in_time_or_looks_while_others_are_woken_does_not_mend(monkeypatch):
+def test_timeout_or_poll_during_progress_does_not_repair_lanes(monkeypatch):
     monkeypatch.setattr(Lanes, "mend", lambda lanes: pytest.fail("nothing was lost"))
     monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 0.01)
     lanes, [hasty, looks] = signals(2)
-    lanes._free.clear()  # others are on their way
+    lanes._free.clear()  # other waiters hold all lanes
 
     def is_set_too_late(signal, then):
         class Lock:
@@ -425,7 +423,7 @@ def test_who_leaves_in_time_or_looks_while_others_are_woken_does_not_mend(monkey
 
         return Lock()
 
-    lanes.wake(Sleeper())  # and this one is woken meanwhile
+    lanes.wake(Sleeper())  # woken in the meantime
     hasty._lock = is_set_too_late(hasty, lambda: None)
     looks._lock = is_set_too_late(looks, lanes.go_on)
 
@@ -441,7 +439,7 @@ def nobody_has_to_mend(monkeypatch):
 
 @pytest.mark.usefixtures("nobody_has_to_mend")
 @pytest.mark.parametrize("function", [CallerSignal.wait, CallerSignal._sleep])
-def test_a_signal_that_is_set_at_any_point_of_a_wait_ends_it(function):
+def test_set_at_any_point_during_wait_wakes_waiter(function):
     def make():
         _, [signal] = signals(1)
         ended = []
@@ -456,7 +454,7 @@ def test_a_signal_that_is_set_at_any_point_of_a_wait_ends_it(function):
 
 @pytest.mark.usefixtures("nobody_has_to_mend")
 @pytest.mark.parametrize("function", [CallerSignal.set, CallerSignal.wake, Lanes.wake, Lanes.go_on])
-def test_a_wait_that_begins_while_the_signal_is_set_ends(function):
+def test_wait_starting_at_any_point_during_set_returns(function):
     def make():
         _, [signal] = signals(1)
         ended = []
@@ -470,7 +468,7 @@ def test_a_wait_that_begins_while_the_signal_is_set_ends(function):
 
 
 @pytest.mark.parametrize("kind", [RaftFuture, ApplyFuture])
-def test_futures_of_a_crowd_of_callers_all_end(kind):
+def test_many_callers_all_receive_their_results(kind):
     runtime = ThreadRuntime()
     futures = [kind(runtime) for _ in range(200)]
     waiting = [in_thread(lambda future=future: future.result()) for future in futures]
@@ -481,10 +479,10 @@ def test_futures_of_a_crowd_of_callers_all_end(kind):
 
 
 @pytest.mark.parametrize(("held", "free"), [(ApplyFuture, RaftFuture), (RaftFuture, ApplyFuture)])
-def test_who_waits_for_commands_and_who_waits_for_anything_else_hold_up_each_other_never(held, free):
+def test_command_waiters_and_other_waiters_do_not_block_each_other(held, free):
     runtime = ThreadRuntime()
     lanes = runtime._command_lanes if held is ApplyFuture else runtime._lanes
-    lanes._free.clear()  # others are on their way
+    lanes._free.clear()  # other waiters hold all lanes
     late, soon = held(runtime), free(runtime)
     waiting, done = in_thread(late.result), in_thread(soon.result)
 
@@ -496,7 +494,7 @@ def test_who_waits_for_commands_and_who_waits_for_anything_else_hold_up_each_oth
     assert waiting() == 1
 
 
-def test_a_runtime_knows_whether_callers_are_on_their_way_and_hurries_them():
+def test_runtime_tracks_and_hurries_pending_callers():
     runtime, calls = ThreadRuntime(), []
     futures = [ApplyFuture(runtime) for _ in range(3)]
     waiting = [in_thread(future.result) for future in futures]
@@ -506,8 +504,8 @@ def test_a_runtime_knows_whether_callers_are_on_their_way_and_hurries_them():
     in_thread(other.wait)
     runtime._lanes._free.clear()
     other.set()
-    assert not runtime.after_callers(called(calls))  # who waits for something else brings no command
-    runtime._command_lanes._free.clear()  # others are on their way
+    assert not runtime.after_callers(called(calls))  # other waiters will not submit commands
+    runtime._command_lanes._free.clear()  # other waiters hold all lanes
     for number, future in enumerate(futures):
         future.set_result(number)
 
@@ -518,8 +516,8 @@ def test_a_runtime_knows_whether_callers_are_on_their_way_and_hurries_them():
     eventually(lambda: calls == ["done"], "the last one says so")
 
 
-def test_the_programs_main_thread_is_in_no_lane():
-    """Its signal handlers may wait, too, and an interrupt would cost the next one's wake-up."""
+def test_application_main_thread_bypasses_wakeup_chain():
+    """Signal handlers on that thread may also wait, and an interrupt would lose the next waiter's wakeup."""
     runtime = ThreadRuntime()
     runtime._command_lanes._free.clear()
     assert threading.current_thread() is threading.main_thread()
@@ -533,7 +531,7 @@ def test_the_programs_main_thread_is_in_no_lane():
 
 
 @pytest.mark.parametrize("is_command", [True, False])
-def test_a_runtime_finds_lost_lanes_again(monkeypatch, is_command):
+def test_runtime_restores_lost_lanes(monkeypatch, is_command):
     monkeypatch.setattr("pyraft.runtime.wakeups._STUCK_AFTER", 0.0)
     monkeypatch.setattr("pyraft.runtime.threads._LOOKS_APART", 0.0)
     runtime = ThreadRuntime()
@@ -551,7 +549,7 @@ def test_a_runtime_finds_lost_lanes_again(monkeypatch, is_command):
     assert waiting()
 
 
-def test_those_who_wait_for_commands_are_woken_one_by_one_and_all_others_many_at_a_time():
+def test_command_chain_has_one_lane_and_other_chain_has_many():
     runtime = ThreadRuntime()
 
     assert len(runtime._command_lanes._free) == 1

@@ -1,4 +1,4 @@
-"""Texts that name calls of the library, for people who have the command alone."""
+"""Tests for translating library calls in advice into CLI commands."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
         (["the disk is full: {'a': 1}"], ["the disk is full: {'a': 1}"]),
     ],
 )
-def test_calls_become_commands(texts, commands):
+def test_library_calls_are_translated_to_cli_commands(texts, commands):
     said = " ".join(map(in_commands, texts))
     assert all(command in said for command in commands), said
     assert not any(call in said for call in ("add_", "remove_", "bootstrap", "open()")), said
@@ -80,7 +80,7 @@ def test_calls_become_commands(texts, commands):
 @pytest.mark.parametrize(
     "text", ["$(id) `id`", "it's", "a\\nb", "line\nend\r\n", "ü\x1b[2J", "\udcff", "\u202eabc", ""]
 )
-def test_a_shell_reads_the_word_that_was_meant(text):
+def test_quoted_word_round_trips_through_shell(text):
     word = shell_word(text)
     assert word.isprintable()
     read = subprocess.run(["bash", "-c", f"printf %s {word}"], check=True, capture_output=True).stdout

@@ -1,4 +1,4 @@
-"""Ids of events, as servers and clients of other versions read them."""
+"""Tests for watch cursors, including compatibility with servers and clients of other versions."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from pyraft.server.http.watch import Cursor, decode_cursor, encode_cursor, short
 
 @pytest.mark.parametrize("history", [0, 1, 2**32 - 1, 999_998, 999_999, 1_000_000])
 @pytest.mark.parametrize("index", [0, 7, 10**12 - 1])
-def test_what_is_sent_is_read_again(index, history):
+def test_cursor_round_trips(index, history):
     cursor = Cursor(index, short_history(history))
     text = encode_cursor(cursor)
     assert decode_cursor(text) == cursor
     assert checked_cursor(text) == text
 
 
-def test_an_older_server_reads_an_index_that_it_has_not_reached():
+def test_older_server_reads_cursor_as_future_index():
     text = encode_cursor(Cursor(7, short_history(1)))
     assert text.isdecimal()
     assert len(text) <= 19
     assert int(text) > 10**12
 
 
-def test_an_index_alone_is_a_cursor_too():
+def test_plain_index_is_a_valid_cursor():
     assert decode_cursor("4711") == Cursor(4711)
-    assert encode_cursor(Cursor(10**12, 1)) == "1000000000000"  # no room for a history
+    assert encode_cursor(Cursor(10**12, 1)) == "1000000000000"  # too large to include a history
     assert decode_cursor("9" * 19) == Cursor(int("9" * 19))
     assert [decode_cursor(text) for text in ("", "now", "-1", "٣", "1" * 20)] == [None] * 5

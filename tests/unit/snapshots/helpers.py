@@ -1,4 +1,4 @@
-"""What the tests of snapshot stores share."""
+"""Shared helpers for the snapshot store tests."""
 
 from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.transport import InmemNetwork, InmemTransport
@@ -12,7 +12,7 @@ def begin(store, index=10, term=3):
 
 
 def take(store, state=b"hello world", index=10, term=3):
-    """A complete snapshot; returns its id."""
+    """Create a complete snapshot and return its ID."""
     with begin(store, index, term) as sink:
         sink.write(state)
     return sink.id
@@ -28,14 +28,14 @@ def read(store, id):
 
 
 def without_own_crc(meta_json):
-    """The text of a meta.json as Go would have written it: without pyraft's own checksum."""
+    """Return ``meta_json`` as Go would write it, without pyraft's MetaCRC key."""
     text, _, own = meta_json.partition(b',"MetaCRC":')
     assert len(own) == len(b'"UwN+ze8jUto="}\n')
     return text + b"}\n"
 
 
 def change_by_hand(path, old, new):
-    """Put ``new`` for ``old`` in the meta.json ``path``, as somebody does who means it."""
+    """Replace ``old`` with ``new`` in the meta.json at ``path`` and remove MetaCRC, as in a deliberate edit."""
     text = without_own_crc(path.read_bytes())
     assert old in text
     path.write_bytes(text.replace(old, new))

@@ -1,4 +1,4 @@
-"""A backup in one file: what is in there comes out, and what is damaged is refused."""
+"""Tests for single-file backups: round trips, corruption and atomic replacement."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def written(state=STATE):
 
 
 @pytest.mark.parametrize("state", [b"", STATE, os.urandom(3_000_000)], ids=["empty", "small", "large"])
-def test_what_was_written_is_read(state):
+def test_backup_round_trips(state):
     file = io.BytesIO(written(state))
 
     meta, reader = read_backup(file)
@@ -38,7 +38,7 @@ def test_what_was_written_is_read(state):
     assert check_backup(file) == meta
 
 
-def test_its_form_stays_as_it_is():
+def test_file_format_is_stable():
     assert written() == (
         b"pyraft backup 1\n"
         b'{"index": 7, "term": 2, "members": [{"id": "n1", "address": "10.0.0.1:7000", "suffrage": "voter"}, '
@@ -48,7 +48,7 @@ def test_its_form_stays_as_it_is():
     )
 
 
-def test_a_file_that_is_cut_off_anywhere_or_goes_on_is_refused():
+def test_truncated_or_extended_file_is_rejected():
     whole = written()
     for size in range(len(whole)):
         with pytest.raises(SnapshotFailedError):
@@ -57,7 +57,7 @@ def test_a_file_that_is_cut_off_anywhere_or_goes_on_is_refused():
         check_backup(io.BytesIO(whole + b"\n"))
 
 
-def test_a_flipped_bit_anywhere_is_refused():
+def test_any_flipped_bit_is_rejected():
     whole = written()
     for place in range(len(whole)):
         damaged = bytearray(whole)
@@ -66,7 +66,7 @@ def test_a_flipped_bit_anywhere_is_refused():
             check_backup(io.BytesIO(damaged))
 
 
-def test_the_last_bytes_of_a_damaged_state_are_not_given_out():
+def test_corrupt_state_fails_before_last_bytes_are_returned():
     damaged = written(bytes(2_000_000)).replace(b"\0\0crc", b"\0\1crc").replace(b"\0\n", b"\1\n")
     _, state = read_backup(io.BytesIO(damaged))
 
@@ -89,7 +89,7 @@ def test_the_last_bytes_of_a_damaged_state_are_not_given_out():
         (bytes(10_000_000), "is not a pyraft backup"),
     ],
 )
-def test_what_is_no_backup_is_refused_by_what_it_is(tmp_path, content, text):
+def test_invalid_backup_is_rejected_with_specific_reason(tmp_path, content, text):
     path = tmp_path / "file"
     path.write_bytes(content)
 
@@ -98,7 +98,7 @@ def test_what_is_no_backup_is_refused_by_what_it_is(tmp_path, content, text):
     assert str(path) in str(caught.value)
 
 
-def test_a_file_that_was_opened_as_text_is_refused(tmp_path):
+def test_file_opened_in_text_mode_is_rejected(tmp_path):
     path = tmp_path / "file"
     path.write_bytes(written())
     with path.open() as file, pytest.raises(SnapshotFailedError, match="binary mode"):
@@ -106,12 +106,12 @@ def test_a_file_that_was_opened_as_text_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["missing", ".", "nul\0"])
-def test_what_cannot_be_opened_is_the_callers_mistake(tmp_path, name):
+def test_unopenable_path_raises_config_error(tmp_path, name):
     with pytest.raises(ConfigError, match="cannot open the backup"):
         check_backup(f"{tmp_path}/{name}")
 
 
-def test_a_file_is_replaced_only_by_a_whole_one(tmp_path):
+def test_failed_save_keeps_existing_backup(tmp_path):
     path = tmp_path / "backup"
     save_backup(META, io.BytesIO(STATE), path)
     before = path.read_bytes()
@@ -145,7 +145,7 @@ def test_a_full_disk_leaves_the_old_file_and_nothing_else(tmp_path, monkeypatch)
 
 
 def folders_that_answer(code):
-    """To whoever wants their names to be durable."""
+    """Return a replacement for ``sync_directory`` that fails with errno ``code``."""
 
     def sync_directory(path):
         raise OSError(code, os.strerror(code))
@@ -153,8 +153,8 @@ def folders_that_answer(code):
     return sync_directory
 
 
-def test_a_disk_whose_folders_cannot_be_flushed_takes_a_backup(tmp_path, monkeypatch):
-    """As those that a virtual machine shares with its host, and old ones of Windows servers."""
+def test_backup_succeeds_where_directory_fsync_is_unsupported(tmp_path, monkeypatch):
+    """Examples are virtual machine shared folders and older Windows network shares."""
     monkeypatch.setattr(module, "sync_directory", folders_that_answer(errno.EINVAL))
 
     save_backup(META, io.BytesIO(STATE), tmp_path / "backup")
@@ -162,7 +162,7 @@ def test_a_disk_whose_folders_cannot_be_flushed_takes_a_backup(tmp_path, monkeyp
     assert check_backup(tmp_path / "backup") == META
 
 
-def test_who_reads_that_the_old_file_is_there_finds_it(tmp_path, monkeypatch):
+def test_error_says_file_is_unchanged_only_if_it_is(tmp_path, monkeypatch):
     path = tmp_path / "backup"
     path.write_bytes(b"of yesterday")
     monkeypatch.setattr(module, "sync_directory", folders_that_answer(errno.EIO))
@@ -173,7 +173,7 @@ def test_who_reads_that_the_old_file_is_there_finds_it(tmp_path, monkeypatch):
     assert ("is unchanged" in str(failed.value)) == (path.read_bytes() == b"of yesterday")
 
 
-def test_what_a_killed_process_has_left_goes_and_what_another_one_writes_stays(tmp_path):
+def test_stale_temporary_file_is_removed_and_active_ones_are_kept(tmp_path):
     left, others = tmp_path / "backup.1.unfinished", tmp_path / "backups.1.unfinished"
     left.write_bytes(b"half")
     others.write_bytes(b"half")
@@ -189,14 +189,14 @@ def test_what_a_killed_process_has_left_goes_and_what_another_one_writes_stays(t
     assert sorted(os.listdir(tmp_path)) == ["backup", "backups.1.unfinished"]
 
 
-def test_a_name_that_is_no_file_is_refused(tmp_path):
+def test_target_that_is_not_a_regular_file_is_rejected(tmp_path):
     for name in (tmp_path, "/dev/null"):
         with pytest.raises(ConfigError, match="not a regular file"):
             save_backup(META, io.BytesIO(STATE), name)
     assert not os.path.isfile("/dev/null")
 
 
-def test_a_link_goes_on_pointing_to_the_file(tmp_path):
+def test_saving_through_symlink_keeps_the_link(tmp_path):
     (tmp_path / "latest").symlink_to("monday")
 
     save_backup(META, io.BytesIO(STATE), tmp_path / "latest")

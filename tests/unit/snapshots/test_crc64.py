@@ -1,4 +1,4 @@
-"""The checksum of snapshots: the same by table, by folding and in liblzma, and the one of Go."""
+"""Tests that the table, folding and liblzma implementations of CRC-64 agree with each other and with Go."""
 
 import pytest
 
@@ -11,12 +11,12 @@ if crc64_of_liblzma() is not None:
 
 
 def mixed(size):
-    """Bytes without a pattern that a checksum could be blind to."""
+    """Return ``size`` irregular bytes, avoiding patterns that could hide a checksum bug."""
     return bytes((i * i * 2654435761 >> 7) & 0xFF for i in range(size))
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_it_is_the_crc_64_of_the_catalogue_and_of_go(way):
+def test_checksum_matches_reference_and_go_values(way):
     assert way(b"123456789", 0) == 0x995DC9BBDF1939FA  # the check value of CRC-64/XZ
     assert way(b"hello world", 0) == 0x53037ECDEF2352DA  # hashicorp/raft's meta.json: UwN+ze8jUto=
     assert way(b"", 0) == 0
@@ -25,14 +25,14 @@ def test_it_is_the_crc_64_of_the_catalogue_and_of_go(way):
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("size", [1, 897, 898, 899, 900, 1196, 7187, 7188, 7189, 14376, 40_001])
-def test_every_way_gives_the_same(way, size):
+def test_all_implementations_agree(way, size):
     data = mixed(size)
     for before in (0, 1, 2**64 - 1, 0x53037ECDEF2352DA):
         assert way(data, before) == crc64_by_table(data, before)
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_pieces_give_the_checksum_of_the_whole(way):
+def test_incremental_checksum_equals_one_shot_checksum(way):
     data = mixed(30_000)
     crc = 0
     for start, end in ((0, 1), (1, 1), (1, 5000), (5000, 29_999), (29_999, 30_000)):
@@ -40,7 +40,7 @@ def test_pieces_give_the_checksum_of_the_whole(way):
     assert crc == crc64_by_table(data, 0)
 
 
-def test_a_large_piece_of_zeros_and_one_of_ones():
+def test_folding_handles_large_runs_of_zeros_and_ones():
     for data in (bytes(300_000), b"\xff" * 300_000, bytes(299_999) + b"\x80"):
         assert crc64_by_folding(data) == crc64_by_table(data)
 
@@ -56,7 +56,7 @@ def test_the_sparse_polynomial_is_a_multiple_of_the_real_one():
     assert module._DEGREE - max(module._OTHER_EXPONENTS) >= module._STEP
 
 
-def test_a_library_that_computes_something_else_is_not_used(monkeypatch):
+def test_library_with_wrong_results_is_not_used(monkeypatch):
     ctypes = pytest.importorskip("ctypes")
 
     class Function:
@@ -72,7 +72,7 @@ def test_a_library_that_computes_something_else_is_not_used(monkeypatch):
     assert crc64_of_liblzma() is None
 
 
-def test_without_the_library_the_slow_way_is_taken(monkeypatch):
+def test_missing_library_is_not_used(monkeypatch):
     ctypes = pytest.importorskip("ctypes")
 
     def missing(path):

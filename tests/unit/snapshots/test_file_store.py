@@ -1,4 +1,4 @@
-"""FileSnapshotStore: hashicorp/raft's layout and rules, and what it does with a bad disk."""
+"""Tests for FileSnapshotStore: compatibility with hashicorp/raft, corruption and disk failures."""
 
 import errno
 import logging
@@ -38,7 +38,7 @@ GOLDEN = Path(__file__).parent / "golden"
 
 @pytest.fixture(autouse=True)
 def no_syncing(monkeypatch):
-    """It is slow, and no power is cut here; test_file_store_crashes.py sees to that."""
+    """Skip fsync for speed. Durability is tested in test_file_store_crashes.py."""
     monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
@@ -59,11 +59,11 @@ def names(home):
 # hashicorp/raft's file_snapshot_test.go
 
 
-def test_it_is_a_snapshot_store(store):
+def test_store_implements_snapshot_store(store):
     assert isinstance(store, SnapshotStore)
 
 
-def test_create_makes_missing_directories_again(store, tmp_path):
+def test_create_recreates_missing_directories(store, tmp_path):
     shutil.rmtree(tmp_path / "snapshots")
     tmp_path.rmdir()
 
@@ -72,7 +72,7 @@ def test_create_makes_missing_directories_again(store, tmp_path):
     assert ids(store) == [id]
 
 
-def test_flushing_brings_every_byte_to_the_disk_and_shows_nothing(store, home, monkeypatch):
+def test_flush_syncs_data_without_publishing_snapshot(store, home, monkeypatch):
     synced = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_size))
     sink = begin(store)
@@ -103,7 +103,7 @@ def test_a_snapshot_is_invisible_until_it_is_closed(store):
     reader.close()
 
 
-def test_a_cancelled_snapshot_is_gone(store, home):
+def test_canceled_snapshot_is_removed(store, home):
     sink = begin(store)
     sink.write(b"x" * PIECE_BYTES)
     sink.cancel()
@@ -113,14 +113,14 @@ def test_a_cancelled_snapshot_is_gone(store, home):
     assert names(home) == []
 
 
-def test_the_newest_are_kept(store, home):
+def test_newest_snapshots_are_retained(store, home):
     taken = [take(store, index=index) for index in range(10, 15)]
 
     assert ids(store) == [taken[4], taken[3]]
     assert names(home) == sorted(taken[3:])
 
 
-def test_a_directory_that_cannot_be_used_is_refused_at_once(tmp_path):
+def test_inaccessible_directory_is_rejected_at_construction(tmp_path):
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o000)
     as_root = os.geteuid() == 0
@@ -135,8 +135,8 @@ def test_a_directory_that_cannot_be_used_is_refused_at_once(tmp_path):
 
 
 @pytest.mark.parametrize("file", ["meta.json", "state.bin"])
-def test_a_snapshot_of_another_user_is_no_damage(store, home, monkeypatch, file):
-    """As after a recovery by root: who takes it for damage clears the directory, and the state is gone."""
+def test_permission_error_is_not_reported_as_corruption(store, home, monkeypatch, file):
+    """This can follow a recovery run as root. An operator who suspects corruption may wipe the only copy."""
     closed, really_open = home / take(store) / file, os.open
 
     def refuse(path, *args, **kwargs):
@@ -153,7 +153,7 @@ def test_a_snapshot_of_another_user_is_no_damage(store, home, monkeypatch, file)
 
 
 @pytest.mark.parametrize("call", ["open", "listdir", "unlink", "mkdir"])
-def test_permissions_are_tried_at_construction(tmp_path, monkeypatch, call):
+def test_permissions_are_checked_at_construction(tmp_path, monkeypatch, call):
     def refuse(*args, **kwargs):
         raise PermissionError(errno.EACCES, "Permission denied")
 
@@ -162,19 +162,19 @@ def test_permissions_are_tried_at_construction(tmp_path, monkeypatch, call):
         FileSnapshotStore(tmp_path)
 
 
-def test_the_directory_is_made(tmp_path):
+def test_missing_directory_is_created(tmp_path):
     take(FileSnapshotStore(tmp_path / "some" / "where"))
 
     assert len(names(tmp_path / "some" / "where" / "snapshots")) == 1
 
 
-def test_a_file_in_the_place_of_the_directory_is_named(tmp_path):
+def test_error_names_file_that_blocks_the_directory(tmp_path):
     (tmp_path / "snapshots").write_text("mine")
     with pytest.raises(StorageError, match=r"snapshots'?$"):
         FileSnapshotStore(tmp_path)
 
 
-def test_newest_first_by_term_and_index_as_numbers(tmp_path):
+def test_list_is_sorted_by_numeric_term_and_index_newest_first(tmp_path):
     store = FileSnapshotStore(tmp_path, retain=9)
     order = [(36, 130350), (36, 200), (5, 130350), (5, 20), (5, 3)]
     for term, index in (order[2], order[0], order[4], order[1], order[3]):
@@ -183,7 +183,7 @@ def test_newest_first_by_term_and_index_as_numbers(tmp_path):
     assert [(meta.term, meta.index) for meta in store.list()] == order
 
 
-def test_the_newest_is_not_the_one_taken_last(store):
+def test_retention_uses_index_not_creation_order(store):
     newest, old = take(store, index=20), take(store, index=10)
     again = take(store, index=5)
 
@@ -191,10 +191,8 @@ def test_the_newest_is_not_the_one_taken_last(store):
     assert again not in names(store._home)
 
 
-def test_a_disk_that_is_full_after_the_last_rename_leaves_it_open_whether_the_snapshot_is_there(
-    store, home, monkeypatch
-):
-    """StoreFullError would say that it certainly is not, and a leader would write on at its place."""
+def test_disk_full_after_final_rename_has_unknown_outcome(store, home, monkeypatch):
+    """StoreFullError would imply that the snapshot does not exist, and a leader would then reuse its index."""
     sink = begin(store)
     sink.write(b"state")
     sync_directory = file_sink.sync_directory
@@ -224,8 +222,8 @@ def test_a_disk_that_is_full_after_the_last_rename_leaves_it_open_whether_the_sn
     ],
     ids=["set back", "one digit more", "began at 1970, was set, began again", "forward and back"],
 )
-def test_of_one_position_the_later_is_the_newer_whatever_the_clock_says(tmp_path, monkeypatch, clock):
-    """A recovery's snapshot has the position of the log's end, where one with the lost members may be."""
+def test_later_snapshot_at_same_position_is_newer_despite_clock_changes(tmp_path, monkeypatch, clock):
+    """Recovery writes a snapshot at the last log position, where one with the lost members may already exist."""
     taken = []
     for milliseconds in clock:
         monkeypatch.setattr(file_store.time, "time_ns", lambda now=milliseconds: now * 1_000_000)
@@ -236,7 +234,7 @@ def test_of_one_position_the_later_is_the_newer_whatever_the_clock_says(tmp_path
     assert taken == sorted(taken)  # as hashicorp/raft compares them
 
 
-def test_ids_of_one_position_are_compared_as_text_as_in_go(store, home):
+def test_ids_at_same_position_are_compared_as_strings_as_in_go(store, home):
     for number in (999, 1000):
         take(store)
         newest = ids(store)[0]
@@ -246,7 +244,7 @@ def test_ids_of_one_position_are_compared_as_text_as_in_go(store, home):
     assert ids(store) == ["3-10-999", "3-10-1000"]
 
 
-def test_what_cannot_be_read_is_told_by_its_name_if_it_is_newer_than_what_can(tmp_path):
+def test_unreadable_snapshots_newer_than_last_readable_one_are_reported(tmp_path):
     store = FileSnapshotStore(tmp_path, retain=9)
     home = tmp_path / "snapshots"
     kept = [take(store, index=index) for index in (10, 20, 20, 30)]
@@ -259,7 +257,7 @@ def test_what_cannot_be_read_is_told_by_its_name_if_it_is_newer_than_what_can(tm
     assert sorted(store.unreadable()) == [(3, 20), (3, 30)]
 
 
-def test_an_unfinished_one_counts_too(tmp_path, monkeypatch):
+def test_new_id_sorts_after_unfinished_snapshot(tmp_path, monkeypatch):
     monkeypatch.setattr(file_store.time, "time_ns", lambda: 2_000_000_000)
     store = FileSnapshotStore(tmp_path, retain=2)
     first = begin(store)
@@ -272,7 +270,7 @@ def test_an_unfinished_one_counts_too(tmp_path, monkeypatch):
     assert ids(store) == [second.id, first.id]
 
 
-def test_snapshots_of_one_millisecond_have_different_names(tmp_path, monkeypatch):
+def test_snapshots_in_same_millisecond_get_distinct_ids(tmp_path, monkeypatch):
     monkeypatch.setattr(file_store.time, "time_ns", lambda: 1_795_188_631_124_999_999)
     store = FileSnapshotStore(tmp_path, retain=9)
 
@@ -289,7 +287,7 @@ def test_snapshots_of_one_millisecond_have_different_names(tmp_path, monkeypatch
     assert [read(store, sink.id) for sink in sinks] == [b"", b"1", b"2", b"3"]
 
 
-def test_threads_may_take_snapshots_at_once(tmp_path):
+def test_threads_can_create_snapshots_concurrently(tmp_path):
     store = FileSnapshotStore(tmp_path, retain=3)
     failures = []
 
@@ -317,10 +315,8 @@ def test_threads_may_take_snapshots_at_once(tmp_path):
 
 @pytest.mark.parametrize("retain", [1, 3])
 @pytest.mark.parametrize("seen_of_it", ["all that was there before", "nothing"])
-def test_a_list_is_not_empty_because_snapshots_were_completed_meanwhile(
-    tmp_path, monkeypatch, retain, seen_of_it
-):
-    """A folder that is renamed while the names are read may be seen under neither name."""
+def test_list_is_not_empty_when_snapshots_complete_concurrently(tmp_path, monkeypatch, retain, seen_of_it):
+    """A directory that is renamed during a listing may appear under neither name."""
     store = FileSnapshotStore(tmp_path, retain=retain)
     for index in range(retain):
         take(store, b"old", index=index + 1)
@@ -345,7 +341,7 @@ def test_other_versions_cannot_be_written(store, version):
 
 
 @pytest.mark.parametrize("retain", [0, -1, 1.5, "2", True, None])
-def test_at_least_one_must_be_kept(tmp_path, retain):
+def test_retain_must_be_a_positive_integer(tmp_path, retain):
     with pytest.raises(ConfigError, match="at least 1"):
         FileSnapshotStore(tmp_path, retain=retain)
 
@@ -353,7 +349,7 @@ def test_at_least_one_must_be_kept(tmp_path, retain):
 @pytest.mark.parametrize(
     "id", ["3-10-1", "", ".", "..", "../snapshots", "/etc", "x", "3-10", "3-10-1.tmp", "3-10-1\n"]
 )
-def test_what_is_not_there_cannot_be_opened(store, home, id):
+def test_opening_unknown_id_fails(store, home, id):
     sink = begin(store, index=1, term=1)
     with pytest.raises(RaftError, match="no snapshot") as raised:
         store.open(id)
@@ -377,8 +373,8 @@ def test_close_is_idempotent_and_cancel_after_it_does_nothing(store):
     assert read(store, sink.id) == b"kept"
 
 
-def test_a_cancelled_sink_takes_nothing_and_does_not_close_well(store):
-    # hashicorp/raft: Close after Cancel returns nil, and who trusts that drops the log.
+def test_write_and_close_fail_after_cancel(store):
+    # In hashicorp/raft, Close after Cancel returns nil. A caller that trusts this would compact the log.
     sink = begin(store)
     sink.cancel()
 
@@ -389,21 +385,21 @@ def test_a_cancelled_sink_takes_nothing_and_does_not_close_well(store):
     assert ids(store) == []
 
 
-def test_an_exception_in_its_block_cancels_it(store, home):
+def test_exception_in_with_block_cancels_sink(store, home):
     with pytest.raises(ZeroDivisionError), begin(store) as sink:
         sink.write(b"half")
         raise ZeroDivisionError
     assert names(home) == []
 
 
-def test_pieces_of_any_size_and_kind_are_put_together(store):
+def test_writes_of_any_size_are_concatenated(store):
     state = bytes(range(256)) * (PIECE_BYTES // 64)
     with begin(store) as sink:
         start = 0
         for size in (0, 1, 7, PIECE_BYTES - 8, PIECE_BYTES, 1, PIECE_BYTES + 1, len(state)):
             piece = bytearray(state[start : start + size])
             assert sink.write(memoryview(piece)) == len(piece)
-            piece[:] = bytes(len(piece))  # the caller's buffer, to be used again
+            piece[:] = bytes(len(piece))  # the caller reuses its buffer
             start += size
 
     assert read(store, sink.id) == state
@@ -411,7 +407,7 @@ def test_pieces_of_any_size_and_kind_are_put_together(store):
 
 
 @pytest.mark.parametrize("data", ["text", None, 7])
-def test_only_bytes_are_written(store, data):
+def test_writing_non_bytes_raises_type_error(store, data):
     with begin(store) as sink:
         with pytest.raises(TypeError):
             sink.write(data)
@@ -419,7 +415,7 @@ def test_only_bytes_are_written(store, data):
     assert read(store, sink.id) == b"bytes"
 
 
-def test_a_writer_that_is_interrupted_leaves_nothing(store, home, monkeypatch):
+def test_interrupted_write_leaves_no_files(store, home, monkeypatch):
     def interrupted(fd, data):
         raise KeyboardInterrupt
 
@@ -434,7 +430,7 @@ def test_a_writer_that_is_interrupted_leaves_nothing(store, home, monkeypatch):
     assert names(home) == []
 
 
-def test_many_small_pieces(store):
+def test_many_small_writes_are_concatenated(store):
     with begin(store) as sink:
         for number in range(PIECE_BYTES // 4 + 1):
             sink.write(number.to_bytes(8, "big"))
@@ -442,14 +438,14 @@ def test_many_small_pieces(store):
     assert read(store, sink.id) == b"".join(n.to_bytes(8, "big") for n in range(PIECE_BYTES // 4 + 1))
 
 
-def test_a_sink_that_is_forgotten_closes_its_file(store):
+def test_abandoned_sink_closes_its_file(store):
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(3):
         begin(store)
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_a_forked_child_can_read_and_not_write(store, home):
+def test_forked_child_can_read_but_not_write(store, home):
     id = take(store)
     sink = begin(store, index=11)
     sink.write(b"the parent's")
@@ -469,10 +465,10 @@ def test_a_forked_child_can_read_and_not_write(store, home):
     assert read(store, sink.id) == b"the parent's"
 
 
-# What lies around
+# Leftover and unrelated files
 
 
-def test_unfinished_folders_of_an_earlier_life_are_never_listed_and_removed(tmp_path, home):
+def test_leftover_temporary_directories_are_not_listed_and_are_removed(tmp_path, home):
     store = FileSnapshotStore(tmp_path)
     id = take(store)
     sink = begin(store, index=99)
@@ -486,7 +482,7 @@ def test_unfinished_folders_of_an_earlier_life_are_never_listed_and_removed(tmp_
     assert names(home) == [id]
 
 
-def test_what_is_not_ours_is_left_alone(tmp_path, home, caplog):
+def test_unrelated_files_are_left_alone(tmp_path, home, caplog):
     store = FileSnapshotStore(tmp_path)
     id = take(store)
     foreign = ["backup", "3-10-1.old", "notes.tmp", "3-10.tmp", "a-b-c", "3-10-٣", "lost+found"]
@@ -508,7 +504,7 @@ def test_what_is_not_ours_is_left_alone(tmp_path, home, caplog):
     assert caplog.records == []
 
 
-def test_a_folder_with_a_bad_meta_is_left_out_loudly_and_once(store, home, caplog):
+def test_snapshot_with_corrupt_meta_is_skipped_and_logged_once(store, home, caplog):
     good, bad = take(store, index=10), take(store, index=11)
     (home / bad / "meta.json").write_bytes(b'{"Version":1,"ID"')
 
@@ -523,10 +519,10 @@ def test_a_folder_with_a_bad_meta_is_left_out_loudly_and_once(store, home, caplo
 
     newer = take(store, index=12), take(store, index=13)
     assert ids(store) == [newer[1], newer[0]]
-    assert bad in names(home)  # for whoever looks into it
+    assert bad in names(home)  # kept for inspection
 
 
-def test_a_bad_meta_is_told_again_when_it_is_bad_in_another_way(store, home, caplog):
+def test_corrupt_meta_is_logged_again_when_the_error_changes(store, home, caplog):
     bad = take(store)
     for data in (b"", b"[]"):
         (home / bad / "meta.json").write_bytes(data)
@@ -535,7 +531,7 @@ def test_a_bad_meta_is_told_again_when_it_is_bad_in_another_way(store, home, cap
 
 
 @pytest.mark.parametrize("file", ["meta.json", "state.bin"])
-def test_a_missing_file_is_damage(store, home, file):
+def test_missing_file_is_corruption(store, home, file):
     id = take(store)
     (home / id / file).unlink()
 
@@ -544,7 +540,7 @@ def test_a_missing_file_is_damage(store, home, file):
 
 
 @pytest.mark.parametrize("file", ["meta.json", "state.bin"])
-def test_a_directory_in_the_place_of_a_file_is_an_error_of_ours(store, home, file):
+def test_directory_in_place_of_file_raises_storage_error(store, home, file):
     id = take(store)
     (home / id / file).unlink()
     (home / id / file).mkdir()
@@ -553,7 +549,7 @@ def test_a_directory_in_the_place_of_a_file_is_an_error_of_ours(store, home, fil
         store.open(id)
 
 
-def test_a_renamed_folder_is_not_taken_for_another_snapshot(store, home):
+def test_renamed_snapshot_directory_is_corruption(store, home):
     id = take(store)
     (home / id).rename(home / "9-99-1")
 
@@ -562,14 +558,14 @@ def test_a_renamed_folder_is_not_taken_for_another_snapshot(store, home):
         store.open("9-99-1")
 
 
-def test_a_meta_of_gigabytes_is_not_read_into_memory(store, home):
+def test_huge_meta_is_not_read_into_memory(store, home):
     id = take(store)
     os.truncate(home / id / "meta.json", 1 << 40)
 
     assert ids(store) == []
 
 
-def test_a_directory_that_went_away_is_no_empty_one(store, home):
+def test_listing_missing_directory_raises_storage_error(store, home):
     take(store)
     home.rename(home.with_name("elsewhere"))
 
@@ -577,7 +573,7 @@ def test_a_directory_that_went_away_is_no_empty_one(store, home):
         store.list()
 
 
-# Damaged state
+# Corrupt state
 
 SIZE = 3 * PIECE_BYTES + 17
 
@@ -617,7 +613,7 @@ DAMAGES = {
 
 @pytest.mark.parametrize("was_opened", [False, True], ids=["never opened", "opened before"])
 @pytest.mark.parametrize("damage", DAMAGES.values(), ids=DAMAGES)
-def test_a_damaged_state_is_not_opened(store, home, damage, was_opened):
+def test_corrupt_state_cannot_be_opened(store, home, damage, was_opened):
     older = take(store, b"older", index=9)
     id = take(store, bytes(range(17)) * (SIZE // 17) + bytes(SIZE % 17))
     if was_opened:
@@ -632,7 +628,7 @@ def test_a_damaged_state_is_not_opened(store, home, damage, was_opened):
 
 @pytest.mark.parametrize("how", ["whole", "lines", "pieces", "exactly its size", "into a buffer"])
 @pytest.mark.parametrize("damage", DAMAGES.values(), ids=DAMAGES)
-def test_damage_after_the_check_shows_before_the_last_byte_is_given_out(store, home, damage, how):
+def test_corruption_after_open_is_raised_before_last_byte_is_returned(store, home, damage, how):
     id = take(store, bytes(range(17)) * (SIZE // 17) + bytes(SIZE % 17))
     _, reader = store.open(id)
     damage(home / id / "state.bin")
@@ -656,7 +652,7 @@ def test_damage_after_the_check_shows_before_the_last_byte_is_given_out(store, h
     assert given_out < SIZE
 
 
-def test_a_snapshot_of_nothing(store, home):
+def test_empty_snapshot_is_readable_and_verified(store, home):
     id = take(store, b"")
     assert read(store, id) == b""
     _, reader = store.open(id)
@@ -666,7 +662,7 @@ def test_a_snapshot_of_nothing(store, home):
 
 
 @pytest.mark.parametrize("change", [(b'"Size":11', b'"Size":10'), (b"UwN", b"UwM")], ids=["Size", "CRC"])
-def test_a_meta_that_was_changed_is_noticed_after_a_good_look_too(store, home, change):
+def test_changed_meta_is_detected_after_earlier_successful_open(store, home, change):
     id = take(store)
     read(store, id)
     change_by_hand(home / id / "meta.json", *change)
@@ -675,7 +671,7 @@ def test_a_meta_that_was_changed_is_noticed_after_a_good_look_too(store, home, c
         store.open(id)
 
 
-def test_a_state_is_checked_once_and_again_when_it_was_touched(store, home, monkeypatch):
+def test_state_is_verified_once_and_again_after_modification(store, home, monkeypatch):
     passes = []
     real = file_store.check
     monkeypatch.setattr(file_store, "check", lambda file, expected: (passes.append(1), real(file, expected)))
@@ -690,7 +686,7 @@ def test_a_state_is_checked_once_and_again_when_it_was_touched(store, home, monk
     assert len(passes) == 2
 
 
-def test_an_open_snapshot_stays_readable_when_it_is_dropped(store, home):
+def test_open_snapshot_stays_readable_after_deletion(store, home):
     state = bytes(range(251)) * 20_000
     id = take(store, state)
     _, reader = store.open(id)
@@ -705,7 +701,7 @@ def test_an_open_snapshot_stays_readable_when_it_is_dropped(store, home):
         store.open(id)
 
 
-def test_a_read_error_is_one_of_ours(store, monkeypatch):
+def test_read_error_raises_storage_error(store, monkeypatch):
     id = take(store)
 
     class Failing(snapshot_folder.FileIO):
@@ -718,10 +714,10 @@ def test_a_read_error_is_one_of_ours(store, monkeypatch):
             call()
 
 
-# From and to Go
+# Compatibility with Go
 
 
-def test_folders_that_go_wrote_are_opened(tmp_path):
+def test_snapshots_written_by_go_can_be_opened(tmp_path):
     shutil.copytree(GOLDEN, tmp_path, dirs_exist_ok=True)
     store = FileSnapshotStore(tmp_path, retain=9)
 
@@ -730,7 +726,7 @@ def test_folders_that_go_wrote_are_opened(tmp_path):
     assert read(store, ids(store)[2]) == b"hello world"
 
 
-def test_our_folder_is_the_one_that_go_would_have_written(tmp_path, monkeypatch):
+def test_written_snapshot_matches_go_output(tmp_path, monkeypatch):
     shutil.copytree(GOLDEN, tmp_path / "go")
     for golden in sorted((GOLDEN / "snapshots").iterdir()):
         wanted, state = FileSnapshotStore(tmp_path / "go", retain=9).open(golden.name)
@@ -755,7 +751,7 @@ def test_our_folder_is_the_one_that_go_would_have_written(tmp_path, monkeypatch)
 # Memory
 
 
-def test_a_large_snapshot_never_lies_in_memory(store):
+def test_large_snapshot_is_streamed_with_bounded_memory(store):
     piece = bytes(range(256)) * 4096
     tracemalloc.start()
     try:
@@ -775,7 +771,7 @@ def test_a_large_snapshot_never_lies_in_memory(store):
     assert peak < 8 << 20
 
 
-# A disk that fails, at every call
+# Disk failures at every system call
 
 ERRNOS = {
     errno.ENOSPC: StoreFullError,
@@ -786,9 +782,7 @@ ERRNOS = {
 
 
 @pytest.mark.parametrize("number", ERRNOS, ids=errno.errorcode.get)
-def test_a_disk_that_fails_at_any_call_leaves_the_old_snapshots_or_the_new_one_too(
-    tmp_path, monkeypatch, number
-):
+def test_disk_failure_at_any_call_leaves_only_complete_snapshots(tmp_path, monkeypatch, number):
     failed_calls = set()
     for fail_at in range(1, 100):
         place = tmp_path / str(fail_at)
@@ -806,11 +800,11 @@ def test_a_disk_that_fails_at_any_call_leaves_the_old_snapshots_or_the_new_one_t
         failed_calls.add(fault.failed)
 
         for seen in (store, FileSnapshotStore(place)):
-            if error is None:  # only the dropping of old ones failed
+            if error is None:  # only deleting old snapshots failed
                 assert ids(seen) == [id, old[0]]
                 assert len(read(seen, id)) == 500
             else:
-                is_unknown = "may or may not exist" in str(error)  # it was renamed already
+                is_unknown = "may or may not exist" in str(error)  # the rename had already happened
                 assert type(error) is (StorageError if is_unknown else ERRNOS[number])
                 assert "snapshot" in str(error) and os.strerror(number) in str(error)
                 assert ids(seen) == old
@@ -823,7 +817,7 @@ def test_a_disk_that_fails_at_any_call_leaves_the_old_snapshots_or_the_new_one_t
 
 
 class FailingOs:
-    """Lets the call number ``fail_at`` of those that change the disk fail."""
+    """A patch that fails the ``fail_at``-th call that modifies the disk."""
 
     def __init__(self, patch, number, fail_at):
         self.failed = None
@@ -844,7 +838,7 @@ class FailingOs:
         return wrapper
 
 
-def test_a_full_disk_gets_its_room_back_and_the_sink_stays_refused(store, home, monkeypatch):
+def test_disk_full_frees_partial_snapshot_and_sink_stays_failed(store, home, monkeypatch):
     sink = begin(store)
 
     def full(fd, data):
@@ -871,7 +865,7 @@ def test_short_writes_are_continued(store, monkeypatch):
     assert read(store, id) == bytes(range(256)) * 40
 
 
-def test_failing_to_drop_old_ones_is_no_failure_but_told(store, caplog, monkeypatch):
+def test_failure_to_delete_old_snapshots_is_only_logged(store, caplog, monkeypatch):
     taken = [take(store, index=index) for index in (1, 2)]
     with monkeypatch.context() as patch:
         patch.setattr(shutil, "rmtree", lambda path: (_ for _ in ()).throw(OSError(errno.EIO, "bad disk")))

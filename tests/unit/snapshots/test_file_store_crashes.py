@@ -1,7 +1,7 @@
-"""Whatever the moment of a crash or a power cut: the old snapshots, or the new one too, never half of it.
+"""Tests that a crash or power loss at any point leaves the old snapshots or the new one, never a partial one.
 
-After every call that changes the disk, the directory is copied as four different disasters would
-leave it, and a store is opened on each copy.
+After every call that modifies the disk, the directory is copied as each of four failure modes would leave it,
+and a store is opened on each copy.
 """
 
 import logging
@@ -16,14 +16,13 @@ from pyraft.snapshots import FileSnapshotStore
 from pyraft.snapshots._file import sink as file_sink
 from tests.unit.snapshots.helpers import begin, ids, read, take
 
-STATE = bytes(range(250)) * 2  # two pieces and a half
+STATE = bytes(range(250)) * 2  # two and a half chunks
 
 
 class Disk:
-    """Watches the calls that change the disk, and knows what has been synced.
+    """A model that intercepts calls that modify the disk and tracks what has been synced.
 
-    A file is known by its inode: what it held when it was synced last, and for a directory
-    which names it had then.
+    For each inode it records the content of the file, or the entries of the directory, at the last fsync.
     """
 
     CALLS = ("mkdir", "open", "write", "fsync", "close", "rename", "unlink", "rmdir")
@@ -51,7 +50,7 @@ class Disk:
                     self._sync(Path(os.readlink(f"/proc/self/fd/{args[0]}")))
                 result = self._real[name](*args, **kwargs)
                 if name == "mkdir" or (name == "open" and args[1] & os.O_CREAT):
-                    inode = os.stat(args[0]).st_ino  # perhaps one that was in use before
+                    inode = os.stat(args[0]).st_ino  # inodes can be reused
                     self._synced_data.pop(inode, None)
                     self._synced_names.pop(inode, None)
                 self._after_call(self, name)
@@ -110,7 +109,7 @@ DISASTERS = (
 
 
 def contents(path):
-    """What a store that is opened there lists, newest first; each is opened and read."""
+    """Open a store at ``path`` and return the content of its snapshots, newest first."""
     store = FileSnapshotStore(path)
     found = [read(store, id) for id in ids(store)]
     assert not list((path / "snapshots").glob("*.tmp"))
@@ -119,7 +118,7 @@ def contents(path):
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr(os, "fsync", lambda fd: None)  # Disk notes what would be synced
+    monkeypatch.setattr(os, "fsync", lambda fd: None)  # Disk records what would be synced
     monkeypatch.setattr(file_sink, "PIECE_BYTES", 200)
 
 
@@ -135,7 +134,7 @@ def root(tmp_path):
     [((), "close"), ((b"1", b"2"), "close"), ((b"1", b"2"), "cancel")],
     ids=["the first one", "one that another makes room for", "one that is cancelled"],
 )
-def test_at_every_step(root, tmp_path, monkeypatch, caplog, old, ending):
+def test_crash_at_any_step_leaves_only_complete_snapshots(root, tmp_path, monkeypatch, caplog, old, ending):
     store = FileSnapshotStore(root)
     for index, state in enumerate(old):
         take(store, state, index)
@@ -158,7 +157,7 @@ def test_at_every_step(root, tmp_path, monkeypatch, caplog, old, ending):
         sink.write(STATE)
         getattr(sink, ending)()
 
-        for disaster in DISASTERS:  # it has returned: now there is only one right answer
+        for disaster in DISASTERS:  # after the call returns, only one outcome is valid
             copy = tmp_path / f"end-{disaster.__name__}"
             disaster(disk, copy)
             assert contents(copy) == (after if ending == "close" else before), disaster.__name__
@@ -171,8 +170,8 @@ def test_at_every_step(root, tmp_path, monkeypatch, caplog, old, ending):
         assert after in seen
 
 
-def test_a_snapshot_that_was_found_at_a_start_stays(root, tmp_path, monkeypatch):
-    """A process was killed after the rename and before the flush; the next one drops its log for the snapshot."""
+def test_snapshot_found_at_startup_is_made_durable(root, tmp_path, monkeypatch):
+    """The process died between rename and fsync. Its successor compacts the log, relying on that snapshot."""
     id = take(FileSnapshotStore(root), STATE)
     complete, unfinished = root / "snapshots" / id, root / "snapshots" / f"{id}.tmp"
     complete.rename(unfinished)
@@ -185,7 +184,7 @@ def test_a_snapshot_that_was_found_at_a_start_stays(root, tmp_path, monkeypatch)
             assert contents(tmp_path / disaster.__name__) == [STATE], disaster.__name__
 
 
-def test_a_crash_while_the_directory_is_made(root, tmp_path, monkeypatch):
+def test_store_is_usable_after_crash_during_directory_creation(root, tmp_path, monkeypatch):
     copies = []
 
     def look(disk, call):
@@ -205,7 +204,7 @@ def test_a_crash_while_the_directory_is_made(root, tmp_path, monkeypatch):
         take(FileSnapshotStore(copy / "deep" / "down"), index=11)
 
 
-def test_a_crash_while_leftovers_are_removed(root, tmp_path, monkeypatch):
+def test_snapshot_survives_crash_during_leftover_removal(root, tmp_path, monkeypatch):
     store = FileSnapshotStore(root)
     take(store, b"kept")
     unfinished = begin(store, index=11)

@@ -1,4 +1,4 @@
-"""InmemSnapshotStore and DiscardSnapshotStore; hashicorp/raft's inmem_snapshot_test.go among others."""
+"""Tests for InmemSnapshotStore and DiscardSnapshotStore, covering hashicorp/raft's inmem_snapshot_test.go."""
 
 import threading
 import tracemalloc
@@ -23,13 +23,13 @@ def store():
 
 
 @pytest.mark.parametrize("kind", [InmemSnapshotStore, DiscardSnapshotStore])
-def test_they_are_snapshot_stores_with_sinks(kind):
+def test_stores_and_sinks_implement_their_interfaces(kind):
     assert isinstance(kind(), SnapshotStore)
     assert isinstance(begin(kind()), SnapshotSink)
 
 
-def test_a_snapshot_is_there_when_it_is_closed_and_not_before(store):
-    # hashicorp/raft lists it from its creation on.
+def test_snapshot_is_listed_only_after_close(store):
+    # hashicorp/raft lists a snapshot as soon as it is created.
     sink = begin(store)
     assert sink.write(b"first\n") == 6
     assert sink.write(b"second\n") == 7
@@ -41,12 +41,12 @@ def test_a_snapshot_is_there_when_it_is_closed_and_not_before(store):
     assert (meta, reader.read()) == (store.list()[0], b"first\nsecond\n")
 
 
-def test_it_can_be_opened_twice(store):
+def test_snapshot_can_be_opened_twice(store):
     id = take(store)
     assert read(store, id) == read(store, id) == b"hello world"
 
 
-def test_a_failed_one_leaves_the_one_before(store):
+def test_failed_snapshot_keeps_previous_one(store):
     id = take(store)
     with pytest.raises(ZeroDivisionError), begin(store, index=11):
         raise ZeroDivisionError
@@ -66,7 +66,7 @@ def test_only_the_newest_is_kept_whichever_is_closed_last(store):
         store.open(old.id)
 
 
-def test_the_others_take_no_memory(store):
+def test_replaced_snapshots_are_freed(store):
     tracemalloc.start()
     try:
         for index in (*range(10), *range(10)):
@@ -77,11 +77,11 @@ def test_the_others_take_no_memory(store):
     assert kept < 2_000_000
 
 
-def test_names_repeat_in_a_run_that_repeats():
+def test_snapshot_ids_are_deterministic():
     assert [take(InmemSnapshotStore()) for _ in range(2)] == ["3-10-1", "3-10-1"]
 
 
-def test_what_was_written_is_a_copy(store):
+def test_written_data_is_copied(store):
     piece = bytearray(b"hello")
     with begin(store) as sink:
         sink.write(piece)
@@ -93,7 +93,7 @@ def test_what_was_written_is_a_copy(store):
     assert read(store, sink.id) == b"hello"
 
 
-def test_threads_that_close_at_once_leave_the_newest(store):
+def test_concurrent_closes_keep_newest_snapshot(store):
     sinks = [begin(store, index=index) for index in range(400)]
     threads = [
         threading.Thread(target=lambda part: [sink.close() for sink in part], args=(sinks[n::4],))
@@ -113,7 +113,7 @@ def test_other_versions_cannot_be_written(store, version):
         store.create(version, 10, 3, CONFIGURATION, 2, TRANSPORT)
 
 
-def test_a_discarded_snapshot_is_nowhere():
+def test_discard_store_keeps_nothing():
     store = DiscardSnapshotStore()
     sink = begin(store)
     assert sink.write(b"hello") == 5
@@ -125,7 +125,7 @@ def test_a_discarded_snapshot_is_nowhere():
         store.open(sink.id)
 
 
-def test_the_package_names_only_what_it_has():
+def test_package_exports_only_existing_names():
     assert pyraft.snapshots.FileSnapshotStore.__name__ in pyraft.snapshots.__all__
     with pytest.raises(AttributeError, match="S3SnapshotStore"):
         _ = pyraft.snapshots.S3SnapshotStore

@@ -1,4 +1,4 @@
-"""meta.json is Go's, byte for byte, with a checksum at its end, and what is not is refused with a reason."""
+"""Tests that meta.json matches Go's format plus a trailing checksum, and that invalid files are rejected."""
 
 import base64
 import json
@@ -18,7 +18,7 @@ VOTER = Server("n1", "a1")
 
 
 def fields(**changes):
-    """A good meta.json, as a dictionary; None takes a field out."""
+    """Return a valid meta.json as a dictionary with ``changes`` applied. The value ``...`` removes a field."""
     good = {
         "Version": 1,
         "ID": "3-10-1795188631124",
@@ -38,7 +38,7 @@ def decoded(**changes):
 
 
 @pytest.mark.parametrize("folder", GOLDEN, ids=lambda folder: folder.name)
-def test_what_go_wrote_is_read_and_written_again_byte_for_byte(folder):
+def test_meta_written_by_go_round_trips_byte_for_byte(folder):
     written_by_go = (folder / "meta.json").read_bytes()
 
     meta, crc = decode_meta(written_by_go)
@@ -47,7 +47,7 @@ def test_what_go_wrote_is_read_and_written_again_byte_for_byte(folder):
     assert without_own_crc(encode_meta(meta, crc)) == written_by_go
 
 
-def test_the_golden_folders_cover_what_they_should():
+def test_golden_snapshots_cover_edge_cases():
     metas = [decode_meta((folder / "meta.json").read_bytes())[0] for folder in GOLDEN]
     suffrages = {server.suffrage for meta in metas for server in meta.configuration.servers}
 
@@ -57,7 +57,7 @@ def test_the_golden_folders_cover_what_they_should():
     assert any("\u2028" in server.id for meta in metas for server in meta.configuration.servers)
 
 
-def test_one_line_in_gos_order():
+def test_meta_is_one_line_in_go_field_order():
     meta = SnapshotMeta("3-10-1795188631124", 10, 3, Configuration((VOTER,)), 2, 11)
 
     text = (
@@ -69,7 +69,7 @@ def test_one_line_in_gos_order():
     assert encode_meta(meta, 0x53037ECDEF2352DA) == text + b',"MetaCRC":"' + crc + b'"}\n'
 
 
-def test_no_flipped_bit_gives_another_description():
+def test_flipped_bit_never_decodes_to_different_meta():
     servers = (Server("n1", "10.0.0.1:7000"), Server("n2", "10.0.0.2:7000", Suffrage.NONVOTER))
     meta = SnapshotMeta("3-10-1795188631124", 10, 3, Configuration(servers), 2, 11)
     written = encode_meta(meta, 0x53037ECDEF2352DA)
@@ -83,10 +83,10 @@ def test_no_flipped_bit_gives_another_description():
         except ValueError:
             refused += 1
 
-    assert refused > 0.9 * 8 * len(written)  # the rest is the name of the checksum's own key
+    assert refused > 0.9 * 8 * len(written)  # the other bits are in the checksum's key name
 
 
-def test_who_changes_it_by_hand_is_told_what_to_do():
+def test_manual_edit_is_rejected_with_advice():
     meta = SnapshotMeta("3-10-1795188631124", 10, 3, Configuration((VOTER,)), 2, 11)
     changed = encode_meta(meta, 0).replace(b'"a1"', b'"a2"')
 
@@ -117,10 +117,10 @@ def test_version_0_takes_the_servers_from_its_peers(version):
 
     assert meta.version == 0
     assert meta.configuration == Configuration((Server("a1", "a1"), Server("addr3", "addr3")))
-    assert meta.configuration_index == 10  # its own index, as hashicorp/raft takes it
+    assert meta.configuration_index == 10  # the snapshot's index, as in hashicorp/raft
 
 
-def test_keys_of_a_later_release_are_passed_over():
+def test_unknown_keys_are_ignored():
     assert decoded(Comment="taken before the upgrade") == decoded()
 
 
@@ -181,7 +181,7 @@ DAMAGED = {
 
 
 @pytest.mark.parametrize("changes", DAMAGED.values(), ids=DAMAGED)
-def test_a_damaged_field_is_refused(changes):
+def test_invalid_field_is_rejected(changes):
     with pytest.raises(ValueError, match=r"^.{10,}"):
         decoded(**changes)
 
@@ -202,6 +202,6 @@ NO_JSON = {
 
 
 @pytest.mark.parametrize("data", NO_JSON.values(), ids=NO_JSON)
-def test_what_is_no_meta_is_refused(data):
+def test_malformed_file_is_rejected(data):
     with pytest.raises(ValueError):
         decode_meta(data)
