@@ -1,4 +1,4 @@
-"""Config: every invalid value is refused, and the advice in the error works when it is followed."""
+"""Tests that Config rejects invalid values and that following the advice in its errors works."""
 
 import dataclasses
 import re
@@ -36,7 +36,7 @@ def refusal(**settings):
 
 
 def advised(text):
-    """The value that the advice names."""
+    """Return the value suggested in the error message."""
     number = re.search(r"Use at (?:least|most) ([0-9.e+-]*[0-9])", text).group(1)
     return int(number) if number.isdigit() else float(number)
 
@@ -45,12 +45,12 @@ def test_the_defaults_are_valid():
     Config()
 
 
-def test_a_config_cannot_be_changed():
+def test_config_is_immutable():
     with pytest.raises(dataclasses.FrozenInstanceError):
         Config().heartbeat_timeout = 2.0
 
 
-def test_settings_are_named():
+def test_settings_are_keyword_only():
     with pytest.raises(TypeError):
         Config("n1")
 
@@ -59,7 +59,7 @@ def test_settings_are_named():
 @pytest.mark.parametrize(
     "value", [0, -1.0, 0.0001, float("nan"), float("inf"), "1", None, True, 1e12], ids=repr
 )
-def test_what_is_no_reasonable_number_of_seconds_is_refused_by_name(name, value):
+def test_invalid_duration_is_rejected_with_setting_name(name, value):
     text = refusal(**{name: value})
 
     assert text.startswith((f"{name}=", f"{name} must "))
@@ -68,7 +68,7 @@ def test_what_is_no_reasonable_number_of_seconds_is_refused_by_name(name, value)
 
 @pytest.mark.parametrize("name", COUNTS)
 @pytest.mark.parametrize("value", [0, -1, 1.5, "1", None, True], ids=repr)
-def test_what_is_no_count_is_refused_by_name(name, value):
+def test_invalid_count_is_rejected_with_setting_name(name, value):
     text = refusal(**{name: value})
 
     assert text.startswith((f"{name}=", f"{name} must "))
@@ -76,12 +76,12 @@ def test_what_is_no_count_is_refused_by_name(name, value):
 
 
 @pytest.mark.parametrize("value", [None, 7, b"n1"])
-def test_a_local_id_is_text(value):
+def test_local_id_must_be_a_string(value):
     assert "local_id" in refusal(local_id=value)
 
 
 @pytest.mark.parametrize("value", [None, 1, "yes"])
-def test_pre_vote_is_on_or_off(value):
+def test_pre_vote_must_be_a_bool(value):
     assert "pre_vote" in refusal(pre_vote=value)
 
 

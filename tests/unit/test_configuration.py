@@ -1,4 +1,4 @@
-"""Configurations: which ones a cluster can work with, and which one is in force."""
+"""Tests for validating configurations and tracking the latest and the committed one."""
 
 import pytest
 
@@ -31,18 +31,18 @@ A, B, C = voters("s1"), voters("s1", "s2"), voters("s1", "s2", "s3")
         ([Server(1, "a:1")], "with a str ID and address"),
     ],
 )
-def test_a_configuration_that_no_cluster_can_work_with_is_refused(servers, why):
+def test_invalid_configuration_is_rejected(servers, why):
     with pytest.raises(ConfigError, match=why):
         check_configuration(Configuration(servers))
 
 
 @pytest.mark.parametrize("nonsense", [{"n1": "a:1"}, None, "n1"])
-def test_what_is_no_configuration_is_refused_with_an_example(nonsense):
+def test_wrong_type_is_rejected_with_example(nonsense):
     with pytest.raises(ConfigError, match="Configuration.of_voters"):
         check_configuration(nonsense)
 
 
-def test_a_voter_is_enough():
+def test_single_voter_is_valid():
     check_configuration(voters("n1"))
 
 
@@ -55,26 +55,26 @@ def test_only_voters_vote():
     assert [configuration.is_voter(name) for name in ("n1", "n2", "n3", "n4")] == [True, False, False, False]
 
 
-def test_a_member_is_found_by_its_id_alone():
+def test_find_matches_id_not_address():
     assert C.find("s2") == Server("s2", "s2")
     assert C.find("a:1") is None
 
 
-# -- which one is in force (dissertation §4.1) --
+# -- latest and committed configuration (dissertation §4.1) --
 
 
-def test_before_anything_nothing_is_in_force():
+def test_latest_configuration_is_initially_empty():
     assert Configurations().latest == Configuration()
 
 
-def test_a_configuration_is_in_force_as_soon_as_it_is_in_the_log():
+def test_configuration_takes_effect_when_appended():
     now = Configurations().with_appended(A, 1)
 
     assert (now.latest, now.latest_index) == (A, 1)
     assert (now.committed, now.committed_index) == (Configuration(), 0)
 
 
-def test_it_is_committed_with_its_entry_and_not_before():
+def test_configuration_is_committed_with_its_entry():
     appended = Configurations(A, 1, A, 1).with_appended(B, 5)
 
     assert appended.with_commit(4) is appended
@@ -82,7 +82,7 @@ def test_it_is_committed_with_its_entry_and_not_before():
     assert appended.with_commit(9) == Configurations(B, 5, B, 5)
 
 
-def test_when_its_entry_is_dropped_the_committed_one_is_in_force_again():
+def test_truncation_restores_committed_configuration():
     appended = Configurations(A, 1, A, 1).with_appended(B, 5)
 
     assert appended.with_truncation(6) is appended
@@ -90,14 +90,14 @@ def test_when_its_entry_is_dropped_the_committed_one_is_in_force_again():
     assert appended.with_truncation(2) == Configurations(A, 1, A, 1)
 
 
-def test_a_second_change_means_that_the_first_was_committed():
-    # A leader appends no second one before; so dropping the second leads back to the first.
+def test_second_change_implies_first_is_committed():
+    # A leader appends a change only after the previous one commits, so truncation reverts to that one.
     now = Configurations(A, 1, A, 1).with_appended(B, 5).with_appended(C, 9)
 
     assert now.with_truncation(9) == Configurations(B, 5, B, 5)
 
 
-def test_a_bootstrap_entry_that_another_leader_replaces_leaves_nothing_in_force():
+def test_truncating_bootstrap_entry_leaves_empty_configuration():
     assert Configurations().with_appended(A, 1).with_truncation(1) == Configurations()
 
 

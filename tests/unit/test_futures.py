@@ -1,4 +1,4 @@
-"""RaftFuture: a concurrent.futures.Future for callers, finished exactly once by whoever comes first."""
+"""Tests for RaftFuture, a concurrent.futures.Future that the first of several racing threads completes."""
 
 import asyncio
 import concurrent.futures
@@ -30,7 +30,7 @@ def future(kind=RaftFuture):
 # -- waiting --
 
 
-def test_result_returns_what_it_was_finished_with():
+def test_result_returns_the_value_that_was_set():
     f = future()
     f.set_result(7)
 
@@ -62,7 +62,7 @@ def test_several_waiters_get_the_same_result():
     assert [joined() for joined in waiters] == ["done"] * 5
 
 
-def test_a_wait_that_times_out_disturbs_nothing():
+def test_timed_out_wait_leaves_future_pending():
     f = future()
 
     with pytest.raises(TimeoutError, match="the operation is still in progress"):
@@ -74,7 +74,7 @@ def test_a_wait_that_times_out_disturbs_nothing():
 
 
 @pytest.mark.parametrize("timeout", [math.inf, 1e10, 10**400], ids=["inf", "1e10", "10**400"])
-def test_a_wait_of_ages_ends_with_the_result(timeout):
+def test_huge_timeout_is_accepted(timeout):
     f = future()
     waiter = in_thread(lambda: f.result(timeout))
     eventually(lambda: len(f._queue("_wakers")) == 1, "it waits")
@@ -85,12 +85,12 @@ def test_a_wait_of_ages_ends_with_the_result(timeout):
 
 
 @pytest.mark.parametrize("timeout", [math.nan, "5"], ids=repr)
-def test_a_wait_for_no_number_of_seconds_is_refused(timeout):
+def test_non_numeric_timeout_is_rejected(timeout):
     with pytest.raises(ConfigError, match="must be a number of seconds"):
         future().result(timeout)
 
 
-def test_polling_with_a_timeout_leaves_nothing_behind():
+def test_polling_with_timeout_does_not_leak_waiters():
     f = future()
 
     for _ in range(100):
@@ -100,8 +100,8 @@ def test_polling_with_a_timeout_leaves_nothing_behind():
     assert len(f._queue("_wakers")) == 0
 
 
-def test_a_result_that_comes_at_the_very_end_of_the_wait_is_returned():
-    # The signal says "timed out", and meanwhile the future was finished.
+def test_result_set_at_moment_of_timeout_is_returned():
+    # The signal reports a timeout, but the future has completed in the meantime.
     f = future()
 
     class Late:
@@ -117,7 +117,7 @@ def test_a_result_that_comes_at_the_very_end_of_the_wait_is_returned():
     assert f.result(timeout=0) == "just in time"
 
 
-def test_a_callback_that_blocks_does_not_keep_a_waiter_from_its_result():
+def test_blocking_callback_does_not_delay_waiter():
     f = future()
     entered, leave = threading.Event(), threading.Event()
     f.add_done_callback(lambda _: (entered.set(), leave.wait(PATIENCE)))
@@ -134,7 +134,7 @@ def test_a_callback_that_blocks_does_not_keep_a_waiter_from_its_result():
         finisher()
 
 
-def test_cancelling_does_nothing_because_what_was_sent_cannot_be_called_back():
+def test_cancel_has_no_effect():
     f = future()
 
     assert not f.cancel()
@@ -157,7 +157,7 @@ def test_callbacks_run_once_in_the_order_in_which_they_were_added():
     assert called == [("a", f), ("b", f), ("c", f)]
 
 
-def test_a_callback_added_afterwards_runs_at_once_on_the_callers_thread():
+def test_callback_added_after_completion_runs_immediately_on_callers_thread():
     f = future()
     f.set_result(1)
     threads = []
@@ -168,7 +168,7 @@ def test_a_callback_added_afterwards_runs_at_once_on_the_callers_thread():
 
 
 @pytest.mark.parametrize("error", [ValueError("mine"), SystemExit(3)], ids=repr)
-def test_a_callback_that_raises_is_logged_and_disturbs_nobody(error, caplog):
+def test_callback_exception_is_logged_and_other_callbacks_run(error, caplog):
     f = future()
     called = []
 
@@ -185,8 +185,8 @@ def test_a_callback_that_raises_is_logged_and_disturbs_nobody(error, caplog):
     assert "raised by a future's callback" in caplog.text
 
 
-def test_a_callback_added_between_publishing_and_looking_runs_all_the_same():
-    # _finish() publishes, and before it looks for callbacks one is added.
+def test_callback_added_just_after_completion_is_published_runs_once():
+    # A callback is added after _finish() publishes the result and before it checks for callbacks.
     called = []
 
     class Interrupted(RaftFuture):
@@ -201,7 +201,7 @@ def test_a_callback_added_between_publishing_and_looking_runs_all_the_same():
     assert called == [f]
 
 
-def test_a_callback_added_between_looking_and_publishing_runs_all_the_same():
+def test_callback_added_just_before_completion_is_published_runs_once():
     called = []
 
     class Interrupted(RaftFuture):
@@ -216,13 +216,13 @@ def test_a_callback_added_between_looking_and_publishing_runs_all_the_same():
     assert called == [f]
 
 
-def test_a_callback_added_while_another_thread_makes_the_queue_runs_all_the_same():
+def test_callback_added_while_another_thread_creates_queue_runs():
     called = []
 
     class Interrupted(RaftFuture):
         def __setattr__(self, name, value):
             if name == "_is_watched" and value and not self._is_watched and not called:
-                called.append("first")  # whose thread stands still here, with the queue made
+                called.append("first")  # this thread pauses here, after creating the queue
                 self.add_done_callback(called.append)
                 self.set_result(1)
                 assert called == ["first", self]
@@ -234,10 +234,10 @@ def test_a_callback_added_while_another_thread_makes_the_queue_runs_all_the_same
     assert called == ["first", f, f]
 
 
-# -- finishing --
+# -- completion --
 
 
-def test_of_two_finishers_exactly_one_wins():
+def test_only_first_completion_takes_effect():
     f = future()
 
     assert f.try_set_result(1)
@@ -249,7 +249,7 @@ def test_of_two_finishers_exactly_one_wins():
         f.set_exception(ValueError())
 
 
-def test_a_finisher_that_comes_while_another_is_at_it_loses():
+def test_completion_racing_with_one_in_progress_loses():
     second = []
 
     class Interrupted(RaftFuture):
@@ -265,7 +265,7 @@ def test_a_finisher_that_comes_while_another_is_at_it_loses():
     assert f.result() == "first"
 
 
-def test_when_many_threads_finish_at_once_one_wins_and_its_value_stays():
+def test_exactly_one_of_many_concurrent_completions_wins():
     for _ in range(50):
         f = future()
         barrier = threading.Barrier(4)
@@ -280,10 +280,10 @@ def test_when_many_threads_finish_at_once_one_wins_and_its_value_stays():
         assert winners == [f.result()]
 
 
-# -- what the standard library does with futures --
+# -- concurrent.futures compatibility --
 
 
-def test_concurrent_futures_wait_sees_what_is_done_and_what_is_not():
+def test_concurrent_futures_wait_separates_done_and_pending():
     done, failed, pending = future(), future(), future()
     done.set_result(1)
     failed.set_exception(ValueError())
@@ -319,8 +319,8 @@ def test_concurrent_futures_wait_can_stop_at_the_first_error():
     assert waiting().done == {futures[1]}
 
 
-def test_who_was_interrupted_in_wait_keeps_nobody_from_finishing():
-    """A KeyboardInterrupt there leaves locked what wait() has locked, and the FSM thread finishes futures."""
+def test_interrupted_wait_does_not_block_completion():
+    """A KeyboardInterrupt in wait() leaves the condition locked, which must not block the FSM thread."""
     f = future()
     f._condition.acquire()
 
@@ -330,13 +330,13 @@ def test_who_was_interrupted_in_wait_keeps_nobody_from_finishing():
     assert f.result(PATIENCE) == 7
 
 
-def test_what_finishes_while_wait_looks_at_it_is_told_when_it_has_looked():
+def test_completion_during_wait_is_delivered_when_condition_is_released():
     f = future()
     f._condition.acquire()
     waiter = concurrent.futures._base._AllCompletedWaiter(1, stop_on_exception=False)
     f._waiters.append(waiter)
     in_thread(lambda: f.try_set_result(7))()
-    assert f._state == "RUNNING"  # or wait() would count it twice
+    assert f._state == "RUNNING"  # otherwise wait() would count it twice
 
     f._condition.release()
 
@@ -360,7 +360,7 @@ def test_as_completed_yields_in_the_order_of_completion():
     assert order == [second, first]
 
 
-def test_a_future_that_nobody_waits_for_makes_no_condition():
+def test_future_without_waiters_allocates_no_condition():
     f = future()
     f.set_result(1)
 
@@ -368,7 +368,7 @@ def test_a_future_that_nobody_waits_for_makes_no_condition():
     assert not f.__dict__
 
 
-def test_it_has_a_repr():
+def test_repr_shows_class_and_result_type():
     f = future()
     assert "RaftFuture" in repr(f)
     f.set_result(1)
@@ -379,11 +379,11 @@ def test_it_has_a_repr():
 
 
 def finish_later(f, value=None, error=None):
-    """Finish on another thread, as pyraft does."""
+    """Complete ``f`` on another thread, as pyraft does."""
     return in_thread(lambda: f.try_set_exception(error) if error else f.try_set_result(value))
 
 
-def test_it_can_be_awaited():
+def test_future_can_be_awaited():
     async def main():
         f = future()
         asyncio.get_running_loop().call_soon(finish_later, f, "done")
@@ -392,7 +392,7 @@ def test_it_can_be_awaited():
     assert asyncio.run(main()) == "done"
 
 
-def test_awaiting_what_is_done_gives_it_at_once():
+def test_awaiting_completed_future_returns_immediately():
     async def main():
         f = future()
         f.set_result("done")
@@ -411,7 +411,7 @@ def test_awaiting_raises_the_error():
         asyncio.run(main())
 
 
-def test_an_await_that_times_out_disturbs_nothing():
+def test_timed_out_await_leaves_future_pending():
     f = future()
 
     async def main():
@@ -424,7 +424,7 @@ def test_an_await_that_times_out_disturbs_nothing():
     assert asyncio.run(main()) == "later"
 
 
-def test_polling_with_wait_for_leaves_nothing_behind():
+def test_polling_with_wait_for_does_not_leak_waiters():
     f = future()
 
     async def main():
@@ -437,7 +437,7 @@ def test_polling_with_wait_for_leaves_nothing_behind():
     assert len(f._queue("_wakers")) == 0
 
 
-def test_a_cancelled_await_disturbs_neither_the_future_nor_other_waiters():
+def test_canceled_await_affects_neither_future_nor_other_waiters():
     f = future()
 
     async def wait():
@@ -455,7 +455,7 @@ def test_a_cancelled_await_disturbs_neither_the_future_nor_other_waiters():
     assert asyncio.run(main()) == "done"
 
 
-def test_a_cancelled_await_hears_the_reason():
+def test_canceled_await_receives_cancel_message():
     async def wait():
         await future()
 
@@ -469,7 +469,7 @@ def test_a_cancelled_await_hears_the_reason():
     asyncio.run(main())
 
 
-def test_a_task_goes_on_in_its_own_context():
+def test_task_resumes_in_its_own_context():
     name = contextvars.ContextVar("name")
 
     async def wait(f, own):
@@ -487,7 +487,7 @@ def test_a_task_goes_on_in_its_own_context():
     assert asyncio.run(main()) == [0, 1]
 
 
-def test_a_task_that_is_interrupted_keeps_none_of_its_batch_from_going_on():
+def test_interrupted_task_does_not_block_others_in_its_batch():
     first, second = future(), future()
 
     async def interrupted():
@@ -515,7 +515,7 @@ def test_a_task_that_is_interrupted_keeps_none_of_its_batch_from_going_on():
             loop.run_until_complete(sleeping)
 
 
-def test_gather_takes_several():
+def test_asyncio_gather_accepts_futures():
     async def main():
         futures = [future() for _ in range(3)]
         for number, f in enumerate(futures):
@@ -525,7 +525,7 @@ def test_gather_takes_several():
     assert asyncio.run(main()) == [0, 1, 2]
 
 
-def test_wrap_future_takes_one():
+def test_asyncio_wrap_future_accepts_future():
     async def main():
         f = future()
         asyncio.get_running_loop().call_soon(finish_later, f, "done")
@@ -549,7 +549,7 @@ def test_two_loops_can_await_the_same_future():
 
 
 def loop_closed_while_waiting_for(f):
-    """A closed loop, and what waits in it."""
+    """Return a closed event loop and the generator that was awaiting ``f`` in it."""
     loop = asyncio.new_event_loop()
     waiting = f.__await__()
 
@@ -561,14 +561,14 @@ def loop_closed_while_waiting_for(f):
     return loop, waiting
 
 
-def test_finishing_does_not_care_whether_the_loop_that_waited_is_closed():
+def test_completion_tolerates_closed_event_loop():
     f = future()
     _loop, _waiting = loop_closed_while_waiting_for(f)
 
     assert f.try_set_result(1)
 
 
-def test_a_loop_that_was_closed_while_somebody_waited_in_it_is_forgotten():
+def test_closed_event_loop_with_waiter_is_garbage_collected():
     f = future()
     loop, waiting = loop_closed_while_waiting_for(f)
     f.try_set_result(1)
@@ -588,7 +588,7 @@ class CountingLoop(asyncio.SelectorEventLoop):
         return super().call_soon_threadsafe(*arguments, **more)
 
 
-def test_what_is_done_meanwhile_is_one_call_into_the_loop():
+def test_many_completions_wake_event_loop_once():
     futures = [future() for _ in range(100)]
     loop = CountingLoop()
 
@@ -608,7 +608,7 @@ def test_what_is_done_meanwhile_is_one_call_into_the_loop():
 
 
 @pytest.mark.parametrize("moment", ["__len__", "popleft"])
-def test_what_is_done_while_the_loop_looks_is_woken_too(moment):
+def test_completion_while_loop_drains_queue_is_not_lost(moment):
     early, late = future(), future()
 
     class FinishesLate(deque):
@@ -633,18 +633,18 @@ def test_what_is_done_while_the_loop_looks_is_woken_too(moment):
     assert asyncio.run(main()) == ["early", "late"]
 
 
-# -- where waiting can never end --
+# -- waits that would deadlock --
 
 
 @pytest.mark.parametrize("wait", [lambda f: f.result(), lambda f: f.exception(timeout=1)])
-def test_waiting_on_a_pyraft_thread_is_refused(wait):
+def test_blocking_on_pyraft_thread_is_rejected(wait):
     error = on_pyraft_thread(lambda: wait(future()))
 
     assert isinstance(error, WouldDeadlockError)
     assert "pyraft-n1-fsm" in str(error)
 
 
-def test_waiting_where_a_loop_is_running_is_refused():
+def test_blocking_in_running_event_loop_is_rejected():
     async def main():
         future().result()
 
@@ -652,7 +652,7 @@ def test_waiting_where_a_loop_is_running_is_refused():
         asyncio.run(main())
 
 
-def test_what_is_done_can_be_asked_for_anywhere():
+def test_completed_result_is_readable_on_any_thread():
     f = future()
     f.set_result(1)
 
@@ -663,7 +663,7 @@ def test_what_is_done_can_be_asked_for_anywhere():
     assert asyncio.run(main()) == 1
 
 
-# -- what its subclasses add --
+# -- subclasses --
 
 
 def test_accessors_before_completion_raise():
@@ -683,7 +683,7 @@ def test_response_and_index_after_completion():
     assert (f.index, f.response) == (9, "applied")
 
 
-def test_the_index_of_what_never_got_one_is_its_error():
+def test_index_raises_error_if_command_was_never_appended():
     f = future(IndexFuture)
     f.set_exception(LeadershipLostError("gone"))
 
@@ -691,7 +691,7 @@ def test_the_index_of_what_never_got_one_is_its_error():
         _ = f.index
 
 
-def test_the_index_of_a_command_that_the_fsm_refused_is_known():
+def test_index_is_available_when_fsm_raises():
     f = future(ApplyFuture)
     f._index = 9
     f.set_exception(ValueError("not enough money"))
@@ -701,7 +701,7 @@ def test_the_index_of_a_command_that_the_fsm_refused_is_known():
         _ = f.response
 
 
-def test_waiting_for_the_end_of_a_server_also_waits_for_its_last_thread():
+def test_shutdown_future_also_waits_for_last_thread():
     leave = threading.Event()
     last = RUNTIME.spawn("pyraft-n1-main", lambda: leave.wait(PATIENCE))
     f = ShutdownFuture(RUNTIME, lambda: last)
@@ -713,7 +713,7 @@ def test_waiting_for_the_end_of_a_server_also_waits_for_its_last_thread():
     assert waiter() == (None, True)
 
 
-def test_a_wake_up_that_is_interrupted_leaves_the_others_of_its_loop_awake():
+def test_interrupted_wakeup_does_not_strand_waiters_in_same_loop():
     async def main():
         loop = asyncio.get_running_loop()
         own_call, interrupted = loop.call_soon_threadsafe, []
@@ -728,7 +728,7 @@ def test_a_wake_up_that_is_interrupted_leaves_the_others_of_its_loop_awake():
         first, second = future(), future()
         waiting = [loop.create_task(awaited(first)), loop.create_task(awaited(second))]
         await asyncio.sleep(0)
-        first.set_result(1)  # whoever waits for it is woken with the next one
+        first.set_result(1)  # its waiter is woken by the next completion
         second.set_result(2)
         return await asyncio.gather(*waiting), len(interrupted)
 

@@ -1,4 +1,4 @@
-"""Log entries and their bytes: what goes in comes out, and damage is called damage."""
+"""Tests for encoding and decoding log entries, including corrupt input."""
 
 import copy
 import pickle
@@ -19,7 +19,7 @@ logs = st.builds(
 
 
 @given(logs)
-def test_what_was_encoded_is_decoded(log):
+def test_entry_round_trips(log):
     decoded = decode_log(encode_log(log))
 
     assert decoded == log
@@ -27,7 +27,7 @@ def test_what_was_encoded_is_decoded(log):
 
 
 @given(logs)
-def test_what_was_decoded_keeps_its_very_bytes(log):
+def test_decoded_entry_keeps_original_bytes(log):
     encoded = encode_log(log)
 
     assert decode_log(encoded).encoded is encoded
@@ -45,7 +45,7 @@ def test_an_entry_is_encoded_at_most_once():
     st.lists(st.tuples(st.sampled_from(LogType), st.binary(max_size=200), st.binary(max_size=3)), max_size=6),
     st.integers(1, 2**40),
 )
-def test_a_leaders_batch_has_the_bytes_that_its_entries_would_have_one_by_one(term, now, batch, first):
+def test_batch_encoder_matches_single_entry_encoding(term, now, batch, first):
     encode = EntryEncoder(term, now)
 
     for index, (kind, data, extensions) in enumerate(batch, first):
@@ -75,14 +75,14 @@ def decoded_or_refused(decode, *arguments):
     ),
     st.data(),
 )
-def test_neighbours_are_decoded_as_each_would_be_by_itself(terms, first, batch, data):
+def test_batch_decoder_matches_single_entry_decoding(terms, first, batch, data):
     decode = EntryDecoder()
     index = first
     for term, gap, now in terms:
         index += gap
         for kind, size, extensions in batch:
             encoded = bytearray(encode_log(Log(index, term, kind, b"2" * size, extensions, now)))
-            if data.draw(st.integers(0, 3)) == 0:  # damage, mostly where the fields are
+            if data.draw(st.integers(0, 3)) == 0:  # corrupt a byte, usually in a field header
                 at = data.draw(st.sampled_from([0, 1, 2, 5, 8, 12, len(encoded) - 1, len(encoded) - 12]))
                 encoded[at % len(encoded)] = data.draw(st.integers(0, 255))
             cut = bytes(encoded[: len(encoded) - data.draw(st.sampled_from([0, 0, 0, 1, 7]))])
@@ -101,19 +101,19 @@ def test_neighbours_are_decoded_as_each_would_be_by_itself(terms, first, batch, 
         Log(302, 7, LogType.COMMAND, b"data", b"", 5),
         Log(301, 7, LogType.COMMAND, b"data", b"", 10**18),
         Log(301, 7, LogType.COMMAND, bytes(20_000), b"", 10**18),
-        # A length of three bytes, behind which a careless reader would see the end of the data.
+        # A three-byte length, which a careless decoder would misread when locating the end of the data.
         Log(301, 7, LogType.COMMAND, bytes(16_384), b"", 0),
     ],
     ids=lambda log: "",
 )
-def test_what_differs_from_its_neighbour_is_parsed(second):
+def test_entry_that_differs_from_previous_one_is_fully_parsed(second):
     decode = EntryDecoder()
     assert decode(300, Log(300, 7, LogType.COMMAND, b"data").encoded) == Log(300, 7, data=b"data")
     decoded = decode(301, second.encoded)
     assert (decoded, decoded.type) == (second, second.type)
 
 
-def test_neighbours_are_compared_and_not_parsed(monkeypatch):
+def test_similar_consecutive_entries_skip_full_parsing(monkeypatch):
     encode = EntryEncoder(7, 1_700_000_000_123_456_789)
     batch = [encode(index, LogType.COMMAND, b"x" * (index % 400 + 1), b"") for index in range(300, 1300)]
     parsed = []
@@ -126,7 +126,7 @@ def test_neighbours_are_compared_and_not_parsed(monkeypatch):
 
 
 @given(logs, st.data())
-def test_damaged_bytes_are_decoded_or_refused_as_corrupt(log, data):
+def test_corrupted_entry_is_decoded_or_raises_corrupt_store_error(log, data):
     encoded = bytearray(encode_log(log) or b"\0")
     for _ in range(data.draw(st.integers(1, 4))):
         encoded[data.draw(st.integers(0, len(encoded) - 1))] = data.draw(st.integers(0, 255))
@@ -138,7 +138,7 @@ def test_damaged_bytes_are_decoded_or_refused_as_corrupt(log, data):
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_decoded_or_refused_as_corrupt(garbage):
+def test_arbitrary_bytes_are_decoded_or_raise_corrupt_store_error(garbage):
     try:
         _ = decode_log(garbage).appended_at
     except CorruptStoreError:
@@ -146,36 +146,36 @@ def test_any_bytes_are_decoded_or_refused_as_corrupt(garbage):
 
 
 @pytest.mark.parametrize("cut", [1, 3, 10])
-def test_bytes_that_end_too_early_are_corrupt(cut):
+def test_truncated_entry_is_corrupt(cut):
     encoded = encode_log(Log(300, 7, LogType.COMMAND, b"some data"))
 
     with pytest.raises(CorruptStoreError):
         decode_log(encoded[:-cut])
 
 
-def test_a_type_from_the_future_is_refused_by_name():
+def test_unknown_entry_type_is_rejected():
     with pytest.raises(CorruptStoreError, match="log entry 3 has the unknown type 9"):
         decode_log(b"\x08\x03\x18\x09")
 
 
-def test_unknown_fields_are_passed_over():
+def test_unknown_fields_are_ignored():
     assert decode_log(b"\x08\x03" + b"\x7a\x02hi" + b"\xf8\x3e\x05").index == 3
 
 
 @pytest.mark.parametrize("value", [0, 1, 127, 128, 300, 2**32, 2**63, 2**64 - 1])
-def test_a_number_of_any_size_is_read_back(value):
+def test_varint_of_any_size_round_trips(value):
     assert decode_log(b"\x08" + uvarint(value)).index == value
 
 
-def test_entries_are_equal_by_what_they_hold():
+def test_entries_compare_by_value():
     assert Log(1, 2, data=b"x") == Log(1, 2, data=b"x")
     assert Log(1, 2, data=b"x") != Log(1, 3, data=b"x")
     assert Log(1, 2) != "a log"
 
 
 @pytest.mark.parametrize("data", [b"", b"x"])
-def test_the_zero_time_of_go_is_an_unknown_time(data):
-    """Entries of a cluster that came from Go have it, those that are stored already, too."""
+def test_go_zero_time_decodes_as_unknown(data):
+    """A cluster migrated from Go has such entries, including ones that are already stored."""
     go = Log(2, 2, data=data, appended_at=-62_135_596_800 * 10**9).encoded
 
     assert decode_log(go).appended_at == 0
@@ -184,10 +184,10 @@ def test_the_zero_time_of_go_is_an_unknown_time(data):
 
 
 class Marked(Log):
-    """As a user's program may have it."""
+    """An application-defined subclass."""
 
 
-def test_an_entry_and_one_of_a_users_class_are_copied_and_pickled_with_all_they_have():
+def test_copy_and_pickle_preserve_entries_and_subclasses():
     plain, marked = Log(7, 2, LogType.BARRIER, b"data", b"more", 10**18), Marked(8, data=bytearray(b"x"))
     marked.mark = "red"
 

@@ -1,4 +1,4 @@
-"""The table of metrics, its histograms, and what is read from them."""
+"""Tests for the metrics table, histograms and quantiles."""
 
 import pytest
 
@@ -13,7 +13,7 @@ def measured(*seconds):
     return dict(histogram.numbers("x"))
 
 
-def test_a_histogram_counts_what_is_at_most_each_bound():
+def test_histogram_buckets_are_cumulative():
     numbers = measured(0.000003, 0.001, 0.0011, 1.5, 100.0)
 
     assert numbers["x_count"] == 5
@@ -26,14 +26,14 @@ def test_a_histogram_counts_what_is_at_most_each_bound():
     assert all(type(value) is (float if name == "x_sum" else int) for name, value in numbers.items())
 
 
-def test_many_measurements_of_one_batch_are_one_addition():
+def test_add_with_count_equals_repeated_adds():
     one_by_one = measured(0.25, 0.25, 0.25)
     histogram = Histogram()
     histogram.add(0.25, count=3)
     assert dict(histogram.numbers("x")) == one_by_one
 
 
-def test_a_quantile_lies_between_the_bounds_of_its_measurement():
+def test_quantile_lies_within_its_bucket():
     numbers = measured(*[0.0015] * 98, 0.15, 7.0)
 
     assert 0.001 <= quantile(numbers, "x", 0.5) <= 0.002
@@ -46,7 +46,7 @@ def test_a_quantile_lies_between_the_bounds_of_its_measurement():
         quantile(numbers, "y", 0.5)
 
 
-def test_the_table_and_what_is_shown_are_the_same():
+def test_reported_metrics_match_the_table():
     expected = set()
     for metric in METRICS:
         assert metric.kind in (COUNTER, GAUGE, HISTOGRAM)
@@ -66,7 +66,7 @@ def test_the_table_and_what_is_shown_are_the_same():
         raft.shutdown().result(20)
 
 
-def test_what_was_read_does_not_change_afterwards():
+def test_as_dict_returns_a_copy():
     metrics = Metrics()
     before = metrics.as_dict()
     metrics.log_written(0.5)

@@ -1,11 +1,11 @@
-"""Commands as a server applies them."""
+"""Helpers that apply commands to a state machine as a server does."""
 
 from pyraft import Log
 from pyraft.testing.conformance.common import captured_bytes
 
 
 def feed(fsm, *commands, first=None, term=1):
-    """Apply commands, (data, extensions) or data, at the indexes from ``first`` on; their answers."""
+    """Apply ``commands`` from index ``first`` and return the results. Each is data or (data, extensions)."""
     first = getattr(fsm, "next_index", 1) if first is None else first
     logs = []
     for index, command in enumerate(commands, first):
@@ -15,5 +15,5 @@ def feed(fsm, *commands, first=None, term=1):
 
 
 def state_of(fsm):
-    """The bytes of its snapshot."""
+    """Return the bytes of a snapshot of ``fsm``."""
     return captured_bytes(fsm.snapshot())

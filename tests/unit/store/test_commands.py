@@ -1,4 +1,4 @@
-"""The bytes of the Store's commands: what is understood, what is refused, and where."""
+"""Tests for the encoding and validation of key-value store commands."""
 
 import msgpack
 import pytest
@@ -20,7 +20,7 @@ GOOD = {
 
 
 @pytest.mark.parametrize("command", GOOD, ids=lambda command: msgpack.unpackb(command)[1])
-def test_commands_have_the_format_that_logs_keep(command):
+def test_command_encoding_is_stable(command):
     assert msgpack.unpackb(command) == GOOD[command]
     commands.check(command)
 
@@ -48,14 +48,14 @@ BAD_CALLS = {
 
 
 @pytest.mark.parametrize("call", BAD_CALLS.values(), ids=BAD_CALLS)
-def test_what_the_store_would_refuse_gets_into_no_log(call):
+def test_invalid_arguments_are_rejected_when_command_is_built(call):
     with pytest.raises(ConfigError) as caught:
         call()
 
     assert len(str(caught.value)) < 600
 
 
-def test_more_than_a_command_carries_is_refused_before_it_is_copied():
+def test_oversized_command_is_rejected_before_encoding():
     with pytest.raises(CommandTooLargeError, match="Split"):
         commands.write({"a": b"x" * 2_000_000, "b": b"x" * 2_000_000})
     with pytest.raises(CommandTooLargeError, match="Split"):
@@ -63,7 +63,7 @@ def test_more_than_a_command_carries_is_refused_before_it_is_copied():
 
 
 def mangled(command):
-    """Commands like this one that are none."""
+    """Yield malformed variants of ``command``."""
     fields = msgpack.unpackb(command)
     yield command[:-1]
     yield command + b"\xc0"
@@ -78,7 +78,7 @@ def mangled(command):
 
 
 @pytest.mark.parametrize("command", GOOD, ids=lambda command: msgpack.unpackb(command)[1])
-def test_what_is_nearly_a_command_is_answered_and_changes_nothing(command):
+def test_malformed_command_returns_error_and_changes_nothing(command):
     store = Store()
     feed(store, commands.write({"a": b"1", "b": b"2"}), commands.stock("door", b"x"), first=1)
     before = store.page().entries
@@ -109,7 +109,7 @@ def test_what_is_nearly_a_command_is_answered_and_changes_nothing(command):
         ).map(lambda fields: msgpack.packb([1, *fields] if isinstance(fields, list) else fields)),
     )
 )
-def test_no_bytes_stop_a_store_or_part_two_of_them(data):
+def test_arbitrary_bytes_never_crash_store_or_make_replicas_diverge(data):
     one, other = Store(), Store()
 
     answers = [store.apply_batch([Log(5, 1, data=data)]) for store in (one, other)]

@@ -1,4 +1,4 @@
-"""One's own class as a state machine."""
+"""Tests for Replicated, which turns an application class into a state machine."""
 
 import io
 import threading
@@ -79,7 +79,7 @@ def apply(fsm, call, index=1, extensions=b""):
 DEPOSIT = encode_call(Accounts.deposit, "ann", 5)
 
 
-def test_it_keeps_every_promise_of_a_state_machine():
+def test_replicated_passes_fsm_conformance_check():
     calls = [
         encode_call(Accounts.deposit, account, amount, note="hello")
         for amount in range(-1, 4)
@@ -91,13 +91,13 @@ def test_it_keeps_every_promise_of_a_state_machine():
     )
 
 
-def test_calls_have_the_format_that_logs_keep():
+def test_call_encoding_is_stable():
     assert msgpack.unpackb(DEPOSIT) == [1, "deposit", ["ann", 5, ""]]
     assert encode_call(Accounts.deposit, amount=5, account="ann") == DEPOSIT
     assert apply(Accounts(), msgpack.packb([1, "deposit", ["ann", 5]])) == 5
 
 
-def test_raising_is_an_answer_on_every_server_alike():
+def test_exception_becomes_the_commands_result():
     accounts, wrong = Sessions(Accounts()), encode_call(Accounts.deposit, "ann", -5)
 
     with pytest.raises(ValueError, match="nothing to deposit"):
@@ -108,7 +108,7 @@ def test_raising_is_an_answer_on_every_server_alike():
     assert caught.value.kind == "ValueError"
 
 
-def test_a_result_is_a_copy_and_one_that_cannot_be_sent_says_so():
+def test_result_is_copied_and_unserializable_result_is_reported():
     accounts = Accounts()
     apply(accounts, DEPOSIT)
     before = apply(accounts, encode_call(Accounts.everything))
@@ -119,7 +119,7 @@ def test_a_result_is_a_copy_and_one_that_cannot_be_sent_says_so():
         apply(accounts, encode_call(Accounts.spoil, "result"))
 
 
-def test_queries_are_answered_on_any_thread_and_commands_are_no_queries():
+def test_query_path_runs_queries_and_rejects_commands():
     accounts = Sessions(Accounts())
     apply(accounts, DEPOSIT)
 
@@ -130,7 +130,7 @@ def test_queries_are_answered_on_any_thread_and_commands_are_no_queries():
             read_answer(answer_query(accounts, other))
 
 
-def test_a_query_that_changes_something_is_told_what_is_wrong():
+def test_query_that_calls_command_is_rejected_with_explanation():
     accounts = Accounts()
     apply(accounts, DEPOSIT)
 
@@ -139,7 +139,7 @@ def test_a_query_that_changes_something_is_told_what_is_wrong():
     assert accounts.total() == 5
 
 
-def test_values_that_no_snapshot_keeps_are_refused_where_they_appear():
+def test_unsupported_values_are_rejected_on_assignment_or_snapshot():
     accounts = Accounts()
 
     with pytest.raises(ConfigError, match="other is to be lock"):
@@ -149,7 +149,7 @@ def test_values_that_no_snapshot_keeps_are_refused_where_they_appear():
         accounts.snapshot()
 
 
-def test_every_plain_value_is_after_a_restart_what_it_was():
+def test_supported_values_survive_snapshot_with_their_types():
     values = [
         None,
         True,
@@ -170,7 +170,7 @@ def test_every_plain_value_is_after_a_restart_what_it_was():
     assert [type(value) for value in other.values] == [type(value) for value in values]
 
 
-def test_a_new_attribute_begins_as_the_new_version_says_whatever_was_there():
+def test_attribute_missing_from_snapshot_is_reset_to_initial_value():
     class Newer(Accounts):
         def __init__(self):
             super().__init__()
@@ -186,9 +186,9 @@ def test_a_new_attribute_begins_as_the_new_version_says_whatever_was_there():
     assert (new.balance, new.closed) == ({"ann": 5}, ["ann"])
 
 
-def test_a_command_called_on_the_object_of_a_server_changes_nothing():
+def test_direct_command_call_on_served_object_is_rejected():
     accounts = Accounts()
-    assert accounts.deposit("ann", 1) == 1  # as in a test of the class alone
+    assert accounts.deposit("ann", 1) == 1  # allowed before the object is served, as in a unit test
     apply(accounts, DEPOSIT)
 
     with pytest.raises(ConfigError, match="this server only"):
@@ -197,7 +197,7 @@ def test_a_command_called_on_the_object_of_a_server_changes_nothing():
     assert accounts.total() == 6
 
 
-def test_a_server_that_had_no_command_yet_keeps_its_object_from_callers_too():
+def test_direct_command_call_is_rejected_before_first_applied_command():
     with SimCluster(servers=1, seed=1, fsm=Accounts) as cluster:
         server = cluster.leader()
         cluster.run_until(lambda: server.raft.applied_index > 0)
@@ -206,7 +206,7 @@ def test_a_server_that_had_no_command_yet_keeps_its_object_from_callers_too():
         assert cluster.apply(DEPOSIT) == 5
 
 
-def test_a_server_that_does_not_know_a_command_stops_and_names_the_cure():
+def test_unknown_command_stops_server_with_advice():
     class Older(Replicated):
         pass
 
@@ -217,17 +217,17 @@ def test_a_server_that_does_not_know_a_command_stops_and_names_the_cure():
         assert "restore the method" in str(caught.value)
 
 
-def test_a_query_that_is_sent_as_a_command_is_refused_and_stops_nobody():
+def test_query_sent_as_command_is_rejected_and_not_fatal():
     accounts, question = Accounts(), encode_call(Accounts.total)
     with pytest.raises(CommandFailedError, match="is a @query") as caught:
         apply(accounts, question)
     assert not accounts.is_fatal(caught.value)
     with pytest.raises(ConfigError, match="is a @query"):
         check_command(Sessions(Accounts()), question)
-    assert msgpack.unpackb(question) == [1, "total", []]  # as all versions read it
+    assert msgpack.unpackb(question) == [1, "total", []]  # the same encoding in every version
 
 
-def test_a_default_is_a_new_value_for_each_call_of_an_older_program():
+def test_mutable_default_is_copied_for_each_call_from_older_client():
     class Tags(Replicated):
         def __init__(self):
             self.of = {}
@@ -238,20 +238,20 @@ def test_a_default_is_a_new_value_for_each_call_of_an_older_program():
             return self.of[name]
 
     one = Tags()
-    for name in ("a", "b"):  # before it had a second parameter
+    for name in ("a", "b"):  # calls encoded before the second parameter existed
         assert apply(one, msgpack.packb([1, "tag", [name]])) == [name]
 
 
 @pytest.mark.parametrize(
     "data", [b"junk", msgpack.packb([1, "deposit"]), msgpack.packb([True, "deposit", ["a"]])]
 )
-def test_what_is_no_call_is_answered(data):
+def test_malformed_call_fails_with_bad_command(data):
     with pytest.raises(CommandFailedError) as caught:
         apply(Accounts(), data)
     assert caught.value.kind == "BadCommand"
 
 
-def test_what_servers_do_not_know_can_be_refused_before_the_log():
+def test_check_command_rejects_unknown_calls():
     accounts = Sessions(Accounts())
 
     check_command(accounts, DEPOSIT)
@@ -266,7 +266,7 @@ def test_what_servers_do_not_know_can_be_refused_before_the_log():
             check_command(accounts, msgpack.packb(wrong))
 
 
-def test_calls_that_do_not_fit_are_refused_where_they_are_made():
+def test_encode_call_rejects_invalid_arguments():
     for wrong in (
         lambda: encode_call(Accounts.deposit),
         lambda: encode_call(Accounts.deposit, "ann", 1, "note"),
@@ -278,7 +278,7 @@ def test_calls_that_do_not_fit_are_refused_where_they_are_made():
             wrong()
 
 
-def test_classes_that_could_not_work_are_refused_when_they_are_written():
+def test_invalid_class_is_rejected_at_definition():
     with pytest.raises(ConfigError, match="the state machine needs"):
 
         class Hides(Replicated):
@@ -305,7 +305,7 @@ def test_classes_that_could_not_work_are_refused_when_they_are_written():
             pass
 
 
-def test_a_simulated_cluster_takes_it_as_it_is():
+def test_replicated_runs_in_simulated_cluster():
     with SimCluster(servers=3, seed=3, fsm=Accounts) as cluster:
         assert [cluster.apply(DEPOSIT) for _ in range(3)] == [5, 10, 15]
         cluster.crash(cluster.leader())
@@ -314,7 +314,7 @@ def test_a_simulated_cluster_takes_it_as_it_is():
         cluster.check()
 
 
-def test_a_real_server_keeps_it(tmp_path):
+def test_state_survives_restart_of_real_server(tmp_path):
     members = {"n1": free_addresses(1)[0]}
     for total in (5, 10):
         with Raft.open(tmp_path, id="n1", address=members["n1"], fsm=Accounts(), bootstrap=members) as raft:
@@ -323,14 +323,14 @@ def test_a_real_server_keeps_it(tmp_path):
             raft.snapshot().result(30)
 
 
-def test_the_state_has_its_own_bytes_only():
+def test_snapshot_of_different_fsm_is_rejected():
     with pytest.raises(CorruptStoreError, match="a different state machine"):
         Accounts().restore(io.BytesIO(b"{}"))
     assert state_of(Accounts()) == state_of(Accounts())
 
 
 class Orders(Replicated):
-    """One order is in two places, as programs keep an index."""
+    """A state machine that references each order from several indexes."""
 
     def __init__(self):
         self.by_id, self.by_customer = {}, {}
@@ -351,13 +351,13 @@ class Orders(Replicated):
 
 
 def restored(fsm):
-    """Another server's, which got the snapshot."""
+    """Return a new instance restored from a snapshot of ``fsm``."""
     other = type(fsm)()
     other.restore(io.BytesIO(state_of(fsm)))
     return other
 
 
-def test_what_is_in_two_places_of_the_state_is_one_thing_after_a_restart_too():
+def test_shared_references_stay_shared_after_restore():
     one = Orders()
     for id in (1, 2):
         apply(one, encode_call(Orders.place, id, "ann"))
@@ -373,33 +373,33 @@ def test_what_is_in_two_places_of_the_state_is_one_thing_after_a_restart_too():
 
 
 @pytest.mark.slow
-def test_a_set_of_any_size_comes_back():
-    large = {bytes(100 << 20)}  # more than msgpack reads without being told
+def test_large_set_survives_snapshot():
+    large = {bytes(100 << 20)}  # exceeds msgpack's default buffer limit
     one = Accounts()
     one.seen = large
 
     assert restored(one).seen == large
 
 
-def test_older_versions_read_what_is_in_two_places_and_go_on():
+def test_shared_references_are_compatible_with_older_versions():
     one = Orders()
     apply(one, encode_call(Orders.place, 1, "ann"))
     magic, state = state_of(one).split(b"\n", 1)
-    older = _unpack(state)  # as they do
+    older = _unpack(state)  # as older versions decode it
     order = {"id": 1, "items": [], "tags": {"new"}, "in": ("ann", [])}
     assert older.pop("(places)")
     assert older == {"by_id": {1: order}, "by_customer": {"ann": [order]}, "latest": order}
 
     other = (
         Orders()
-    )  # gets the snapshot of one that has applied something since, and kept what it did not know
+    )  # Restore the snapshot of an older server that applied more commands and kept the unknown attribute.
     older["latest"] = None
     older["(places)"] = _unpack(state)["(places)"]
     other.restore(io.BytesIO(magic + b"\n" + _pack(older)))
     assert vars(other) == {**vars(one), "latest": None}
 
 
-def test_what_is_a_part_of_itself_is_refused():
+def test_self_referential_state_is_rejected():
     one = Accounts()
     one.balance["all"] = one.balance
 
@@ -408,7 +408,7 @@ def test_what_is_a_part_of_itself_is_refused():
 
 
 class Odds(Replicated):
-    """Its state is where Python allows it, and not only where most programs have it."""
+    """A state machine that keeps state in slots and class attributes as well as in ``__dict__``."""
 
     __slots__ = ("slot",)
     of_class, prices, cache = [], {"tea": 2}, {}
@@ -431,15 +431,15 @@ class Odds(Replicated):
         return [self.slot, self.of_class, self.prices, self.helper, getattr(self, "draft", None)]
 
     def helper(self):
-        """Hidden by an attribute of the same name."""
+        """Do nothing. An instance attribute shadows this method."""
 
 
 def look_at(odds):
     return read_answer(answer_query(odds, encode_call(Odds.look)))
 
 
-def test_every_attribute_is_state_wherever_python_keeps_it(monkeypatch):
-    monkeypatch.setattr(Odds, "of_class", [])  # as in a process of its own
+def test_slots_and_class_attributes_are_part_of_state(monkeypatch):
+    monkeypatch.setattr(Odds, "of_class", [])  # as in a fresh process
     one = Odds()
     apply(one, encode_call(Odds.change, "pen"))
     before, there = state_of(one), look_at(one)
@@ -449,7 +449,7 @@ def test_every_attribute_is_state_wherever_python_keeps_it(monkeypatch):
     assert then == [["pen", "done"], ["pen", "done"], {"tea": 2}, "done", None]
 
     monkeypatch.setattr(Odds, "of_class", [])
-    monkeypatch.setattr(Odds, "prices", {"tea": 3})  # those of a new version
+    monkeypatch.setattr(Odds, "prices", {"tea": 3})  # a new version changed the class attribute
     other = Odds()
     other.restore(io.BytesIO(after))
     assert look_at(other) == [*then[:2], {"tea": 3}, *then[3:]]
@@ -458,7 +458,7 @@ def test_every_attribute_is_state_wherever_python_keeps_it(monkeypatch):
     assert look_at(other) == [*there[:2], {"tea": 3}, *there[3:]]
 
 
-def test_a_restore_takes_back_what_commands_did_to_the_class(monkeypatch):
+def test_restore_reverts_changes_to_class_attributes(monkeypatch):
     monkeypatch.setattr(Odds, "of_class", [])
     one = Odds()
     empty = state_of(one)

@@ -1,4 +1,4 @@
-"""What is lent, to whom, in which order: the rules, and a model that checks them after every command."""
+"""Tests for granting locks, semaphores and queue items, including a comparison with a reference model."""
 
 import io
 import random
@@ -13,7 +13,7 @@ from tests.unit.store.test_sessions import Cluster
 
 
 class Clients(Cluster):
-    """Sends commands of sessions and counts their numbers."""
+    """A test driver that sends commands in sessions and tracks their sequence numbers."""
 
     def __init__(self):
         super().__init__(Sessions(Store()))
@@ -40,7 +40,7 @@ def clients():
     return Clients()
 
 
-def test_a_lock_goes_from_one_to_the_next_in_the_order_of_asking(clients):
+def test_lock_is_granted_in_fifo_order(clients):
     ann, bob, cid = clients.open(), clients.open(), clients.open()
 
     first = clients.send(ann, commands.take("door", 1, b"ann"))
@@ -55,7 +55,7 @@ def test_a_lock_goes_from_one_to_the_next_in_the_order_of_asking(clients):
     assert clients.store.loans(ann) == clients.store.loans(cid) == []
 
 
-def test_people_see_first_what_most_wait_for(clients):
+def test_busiest_lists_most_contended_semaphores_first(clients):
     ann, bob = clients.open(), clients.open()
     for name in ("free", "busy", "wanted"):
         clients.send(ann, commands.take(name, 2, b"ann"))
@@ -76,7 +76,7 @@ def test_people_see_first_what_most_wait_for(clients):
     assert [one.shelf for one in clients.store.busiest(limit=1)] == ["busy"]
 
 
-def test_two_that_ask_in_one_session_exclude_each_other(clients):
+def test_lock_is_not_reentrant_within_session(clients):
     ann = clients.open()
 
     clients.send(ann, commands.take("door", 1))
@@ -84,7 +84,7 @@ def test_two_that_ask_in_one_session_exclude_each_other(clients):
     assert clients.send(ann, commands.take("door", 1))[1] == 0
 
 
-def test_so_many_have_it_as_there_are_slots_and_all_must_agree_on_them(clients):
+def test_semaphore_admits_up_to_slots_holders_and_slots_must_match(clients):
     sessions = [clients.open() for _ in range(3)]
 
     tokens = [clients.send(session, commands.take("pool", 2))[1] for session in sessions]
@@ -96,7 +96,7 @@ def test_so_many_have_it_as_there_are_slots_and_all_must_agree_on_them(clients):
         assert caught.value.kind == "WrongShelf"
 
 
-def test_the_end_of_a_session_takes_it_out_of_every_line_and_gives_back_what_it_had(clients):
+def test_ending_session_cancels_its_waits_and_releases_its_grants(clients):
     ann, bob = clients.open(), clients.open()
     clients.send(ann, commands.take("a", 1))
     clients.send(ann, commands.take("a", 1))
@@ -108,10 +108,10 @@ def test_the_end_of_a_session_takes_it_out_of_every_line_and_gives_back_what_it_
 
     assert [loan.shelf for loan in clients.store.loans(bob)] == ["a", "b"]
     assert clients.store.waiting("a") == clients.store.waiting("b") == 0
-    assert clients.send(bob, commands.back("b", waiting)) is False  # another's, and over
+    assert clients.send(bob, commands.back("b", waiting)) is False  # another session's ticket, already ended
 
 
-def test_a_lock_that_nobody_has_or_wants_is_forgotten(clients):
+def test_unused_lock_is_deleted(clients):
     ann = clients.open()
     empty = clients.store.sizes()
     ticket, *_ = clients.send(ann, commands.take("door", 1))
@@ -121,7 +121,7 @@ def test_a_lock_that_nobody_has_or_wants_is_forgotten(clients):
     assert clients.send(ann, commands.take("door", 7))[1] > 0
 
 
-def test_items_go_out_in_order_come_back_to_their_place_and_end_when_done(clients):
+def test_queue_items_are_delivered_in_order_and_requeued_in_place(clients):
     ann, bob = clients.open(), clients.open()
     for item in (b"one", b"two", b"three"):
         clients.send(0, commands.stock("mails", item))
@@ -140,7 +140,7 @@ def test_items_go_out_in_order_come_back_to_their_place_and_end_when_done(client
     assert clients.send(ann, commands.take("mails"))[2:] == [b"one", 3]
 
 
-def test_what_a_session_had_is_not_lent_to_it_again_while_it_ends(clients):
+def test_released_item_is_not_granted_to_the_ending_session(clients):
     ann, bob = clients.open(), clients.open()
     clients.send(0, commands.stock("mails", b"one"))
     for session in (ann, ann, bob):
@@ -151,7 +151,7 @@ def test_what_a_session_had_is_not_lent_to_it_again_while_it_ends(clients):
     assert [loan.attempt for loan in clients.store.loans(bob)] == [2]
 
 
-def test_who_waits_at_an_empty_queue_gets_the_next_item(clients):
+def test_waiter_on_empty_queue_gets_next_item(clients):
     ann = clients.open()
     ticket = clients.send(ann, commands.take("mails"))[0]
 
@@ -160,13 +160,13 @@ def test_who_waits_at_an_empty_queue_gets_the_next_item(clients):
     assert clients.store.loans(ann) == [Loan("mails", ticket, index, b"one", 1)]
 
 
-def test_nothing_is_lent_to_nobody(clients):
+def test_acquire_requires_session(clients):
     with pytest.raises(CommandFailedError) as caught:
         clients.send(0, commands.take("door", 1))
     assert caught.value.kind == "NeedsSession"
 
 
-def test_lines_have_an_end(clients, monkeypatch):
+def test_ticket_count_is_limited(clients, monkeypatch):
     monkeypatch.setattr("pyraft.store.store.MOST_TICKETS", 3)
     ann = clients.open()
     for _ in range(3):
@@ -176,7 +176,7 @@ def test_lines_have_an_end(clients, monkeypatch):
         clients.send(ann, commands.take("other", 1))
 
 
-def test_a_lock_with_many_slots_takes_no_room(clients):
+def test_state_size_does_not_depend_on_slot_count(clients):
     ann = clients.open()
     clients.send(ann, commands.take("door", commands.MOST_SLOTS))
 
@@ -184,7 +184,7 @@ def test_a_lock_with_many_slots_takes_no_room(clients):
 
 
 class Model:
-    """Who should have what, written as plainly as possible."""
+    """A minimal reference model of locks and one queue."""
 
     def __init__(self):
         self.locks, self.queue, self.line, self.lent = {}, [], [], {}
@@ -228,7 +228,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_shelves_do_what_a_simple_model_does(seed):
+def test_semaphores_match_reference_model(seed):
     rng, clients, model = random.Random(seed), Clients(), Model()
     slots, owner, sessions = {"a": 1, "b": 3}, {}, []
     for _ in range(700):
@@ -278,7 +278,7 @@ def test_shelves_do_what_a_simple_model_does(seed):
         assert clients.store.sizes().tickets == len(owner)
 
 
-def test_everything_is_gone_in_the_end():
+def test_state_is_empty_after_all_grants_end():
     clients = Clients()
     session = clients.open()
     for number in range(50):
@@ -294,8 +294,8 @@ def test_everything_is_gone_in_the_end():
     assert semaphores.Shelves().captured() == []
 
 
-def test_a_conflict_over_very_many_long_keys_is_told_as_one(clients):
-    """The answer would be too large, and would say that the command was applied."""
+def test_conflict_on_many_long_keys_is_truncated_and_still_a_conflict(clients):
+    """The full result would be too large, and that error would wrongly say that the command was applied."""
     ann = clients.open()
     expect = {f"{number:04}".ljust(1024, "x"): 7 for number in range(2000)}
     with pytest.raises(ConflictError) as refused:

@@ -1,4 +1,4 @@
-"""Sessions around a state machine: the rules, in single steps."""
+"""Step-by-step tests of Sessions, which wraps a state machine to deduplicate commands."""
 
 import gc
 import io
@@ -32,7 +32,7 @@ from tests.unit.store.logs import feed, state_of
 
 
 class Ledger(FSM):
-    """Keeps every command that it was given; some raise."""
+    """An FSM that records every command and raises for those that start with ``raise``."""
 
     def __init__(self):
         self.entries, self.ended = [], []
@@ -60,7 +60,7 @@ class Ledger(FSM):
 
 
 class BatchingLedger(Ledger, BatchingFSM):
-    """The same, in batches."""
+    """A batching version of ``Ledger``."""
 
     def apply_batch(self, logs):
         answers = []
@@ -85,13 +85,13 @@ def make_store():
 
 
 class Cluster:
-    """A log that grows, and one server that applies it."""
+    """A single state machine that applies commands at increasing indexes."""
 
     def __init__(self, fsm):
         self.fsm, self.index, self.term = fsm, 0, 1
 
     def answer(self, extensions=b"", data=b""):
-        """The stored answer, as it is."""
+        """Apply one entry and return its raw result."""
         self.index += 1
         return self.fsm.apply(Log(self.index, self.term, data=data, extensions=extensions))
 
@@ -104,7 +104,7 @@ def cluster(request):
     return Cluster(request.param())
 
 
-def test_a_command_that_comes_again_gets_its_answer_and_is_not_applied(cluster):
+def test_duplicate_command_returns_stored_result_without_being_applied(cluster):
     session = cluster.ask(open_session(10))
     first = cluster.answer(do(session, 1, 1), b"a")
     second = cluster.answer(do(session, 2, 1), b"raise b")
@@ -119,7 +119,7 @@ def test_a_command_that_comes_again_gets_its_answer_and_is_not_applied(cluster):
 
 
 @pytest.mark.parametrize("name", ["OutOfOrder", "TooManyUnanswered", "AnswerGone", "BadCommand"])
-def test_an_exception_of_the_programs_own_is_no_refusal_of_ours_whatever_its_name(name):
+def test_application_exception_is_not_mistaken_for_session_rejection(name):
     class Machine(Ledger):
         def apply(self, log):
             super().apply(log)
@@ -128,13 +128,13 @@ def test_an_exception_of_the_programs_own_is_no_refusal_of_ours_whatever_its_nam
     cluster = Cluster(Sessions(Machine()))
     session = cluster.ask(open_session(10))
     answer = cluster.answer(do(session, 1, 1), b"a")
-    assert not was_not_admitted(answer)  # else it would be sent again and again
+    assert not was_not_admitted(answer)  # otherwise the client would retry forever
     with pytest.raises(CommandFailedError) as caught:
         read_answer(answer)
     assert (caught.value.kind, caught.value.text) == (name, name)
 
 
-def test_a_program_may_have_sessions_of_its_own_that_end():
+def test_application_error_named_session_ended_error_is_not_ours():
     answer = pack_refusal(type("SessionEndedError", (Exception,), {})())
 
     assert not was_not_admitted(answer)
@@ -144,7 +144,7 @@ def test_a_program_may_have_sessions_of_its_own_that_end():
 
 
 class Odd(Exception):
-    """As one that has a list of what is wrong, and is empty."""
+    """A falsy exception, such as one that wraps an empty list of problems."""
 
     def __len__(self):
         return 0
@@ -168,7 +168,7 @@ class Careless(ConflictError):
     ],
 )
 @pytest.mark.parametrize("make", [Ledger, BatchingLedger])
-def test_whatever_a_command_raises_is_its_answer_and_it_counts_once(make, error, kind):
+def test_any_exception_is_stored_as_result_and_deduplicated(make, error, kind):
     class Machine(make):
         def apply(self, log):
             super().apply(log)
@@ -190,7 +190,7 @@ def test_whatever_a_command_raises_is_its_answer_and_it_counts_once(make, error,
     assert caught.value.kind == kind
 
 
-def test_a_command_that_comes_twice_at_once_is_one_repeated():
+def test_duplicates_within_one_batch_are_counted():
     sessions = make_batching_ledger()
     feed(sessions, (b"", open_session(10)), first=1)
     feed(sessions, *[(b"a", do(1, 1, 1))] * 3, first=2)
@@ -198,7 +198,7 @@ def test_a_command_that_comes_twice_at_once_is_one_repeated():
     assert sessions.repeated == 2
 
 
-def test_commands_are_applied_in_the_order_of_their_numbers(cluster):
+def test_commands_are_applied_in_sequence_number_order(cluster):
     session = cluster.ask(open_session(10))
 
     with pytest.raises(NotAppliedError, match="expects sequence number 1 next"):
@@ -207,7 +207,7 @@ def test_commands_are_applied_in_the_order_of_their_numbers(cluster):
     assert cluster.ask(do(session, 2, 1), b"b") == 2
 
 
-def test_answers_that_the_client_has_are_forgotten_and_their_commands_still_count_once(cluster):
+def test_acknowledged_results_are_discarded_but_still_deduplicated(cluster):
     session = cluster.ask(open_session(10))
     for number in (1, 2, 3):
         cluster.ask(do(session, number, number), b"%d" % number)
@@ -217,7 +217,7 @@ def test_answers_that_the_client_has_are_forgotten_and_their_commands_still_coun
     assert cluster.fsm.fsm.names == [b"1", b"2", b"3"]
 
 
-def test_only_so_many_answers_are_kept_for_who_never_says_that_they_came(cluster):
+def test_unacknowledged_results_are_limited_in_count(cluster):
     session = cluster.ask(open_session(10))
     for number in range(1, 1025):
         cluster.ask(do(session, number, 1), b"x")
@@ -227,7 +227,7 @@ def test_only_so_many_answers_are_kept_for_who_never_says_that_they_came(cluster
     assert cluster.ask(do(session, 1025, 2), b"x") == 1025
 
 
-def test_only_so_many_bytes_are_kept(cluster):
+def test_unacknowledged_results_are_limited_in_bytes(cluster):
     session = cluster.ask(open_session(10))
     number = 0
     with pytest.raises(NotAppliedError, match="unacknowledged"):
@@ -242,7 +242,7 @@ def test_only_so_many_bytes_are_kept(cluster):
     assert len(cluster.ask(do(), b"long2000000")) == 2_000_000
 
 
-def test_a_session_that_is_over_stays_over(cluster):
+def test_ended_session_rejects_commands(cluster):
     session, other = cluster.ask(open_session(10)), cluster.ask(open_session(10))
 
     assert cluster.ask(end_session(session)) is True
@@ -257,7 +257,7 @@ def test_a_session_that_is_over_stays_over(cluster):
     assert cluster.fsm.open == {other: 10.0}
 
 
-def test_a_leader_that_finds_a_client_silent_is_heard_in_its_own_term_only(cluster):
+def test_expiry_applies_only_in_the_term_that_proposed_it(cluster):
     session = cluster.ask(open_session(10))
     cluster.term = 6
 
@@ -267,7 +267,7 @@ def test_a_leader_that_finds_a_client_silent_is_heard_in_its_own_term_only(clust
     assert session not in cluster.fsm.open
 
 
-def test_who_had_answers_that_the_state_does_not_know_sees_that_a_backup_was_restored(cluster):
+def test_session_ends_when_client_is_ahead_of_restored_backup(cluster):
     session = cluster.ask(open_session(10))
     cluster.ask(do(session, 1, 1), b"a")
     backup = state_of(cluster.fsm)
@@ -281,12 +281,12 @@ def test_who_had_answers_that_the_state_does_not_know_sees_that_a_backup_was_res
     assert cluster.fsm.fsm.names == [b"a"]
 
 
-def test_commands_of_nobody_are_answered_alike_and_count_each_time(cluster):
+def test_commands_without_session_are_not_deduplicated(cluster):
     assert [cluster.ask(do(), b"a"), cluster.ask(do(), b"a")] == [1, 2]
     assert cluster.fsm.open == {}
 
 
-def test_entries_without_extensions_and_with_others_own_are_the_state_machines_alone(cluster):
+def test_entries_without_pyraft_extensions_pass_through(cluster):
     assert cluster.answer(b"", b"a") == 1
     assert cluster.answer(b"chunk 1 of 3", b"b") == 2
     if not isinstance(cluster.fsm, BatchingFSM):
@@ -304,20 +304,20 @@ def test_entries_without_extensions_and_with_others_own_are_the_state_machines_a
         b"pyraft" + msgpack.packb([1, "do", 1]),
     ],
 )
-def test_extensions_that_nobody_understands_are_answered_and_nothing_is_applied(cluster, extensions):
+def test_unknown_extension_fails_without_applying_command(cluster, extensions):
     with pytest.raises(CommandFailedError, match="does not recognize this command"):
         cluster.ask(extensions, b"a")
     assert cluster.fsm.fsm.names == []
 
 
-def test_a_result_that_nobody_can_read_is_no_reason_to_send_the_command_again():
+def test_unreadable_result_is_reported_as_applied():
     with pytest.raises(CommandFailedError, match="the command was applied, but its result") as failed:
         read_answer(pack_answer({("a", "b"): 1}))
     assert failed.value.kind == "ResultNotSendable"
 
 
-def test_who_looks_at_the_open_sessions_is_not_disturbed_by_a_new_one(cluster):
-    """The garbage collector runs Python code, and then the thread that applies commands may get its turn."""
+def test_listing_open_sessions_tolerates_concurrent_open(cluster):
+    """The garbage collector can run Python code, which allows a switch to the FSM thread."""
     for _ in range(3000):
         cluster.ask(open_session(10))
 
@@ -332,7 +332,7 @@ def test_who_looks_at_the_open_sessions_is_not_disturbed_by_a_new_one(cluster):
     assert len(found) >= 3000
 
 
-def test_only_so_many_clients_have_sessions(cluster):
+def test_session_count_is_limited(cluster):
     assert cluster.ask(set_limit("sessions", 2)) is True
     assert cluster.ask(set_limit("apples", 2)) is False
     sessions = [cluster.ask(open_session(10)) for _ in range(2)]
@@ -345,7 +345,7 @@ def test_only_so_many_clients_have_sessions(cluster):
     assert len(cluster.fsm.open) == 2
 
 
-def test_an_entry_of_a_newer_format_stops_the_server_and_names_the_cure(cluster):
+def test_entry_with_newer_format_stops_server_with_advice(cluster):
     log = Log(5, 1, extensions=set_limit("format", 2))
     try:
         error = cluster.fsm.apply(log)
@@ -359,7 +359,7 @@ def test_an_entry_of_a_newer_format_stops_the_server_and_names_the_cure(cluster)
 # ── with the Store ──
 
 
-def test_keys_that_are_bound_go_with_their_session():
+def test_ephemeral_keys_are_deleted_with_their_session():
     cluster = Cluster(make_store())
     session = cluster.ask(open_session(10))
     cluster.ask(do(session, 1, 1), commands.write({"host/7": b"up", "gone": b""}, bound=True))
@@ -373,7 +373,7 @@ def test_keys_that_are_bound_go_with_their_session():
     assert store.changes(4).deletes == ["host/7"]
 
 
-def test_a_key_with_a_ttl_has_a_session_of_its_own_that_ends_with_it():
+def test_key_with_ttl_expires_with_its_own_session():
     cluster = Cluster(make_store())
     cluster.ask(do(ttl=60), commands.write({"a": b"1"}, bound=True))
     with pytest.raises(ConflictError):
@@ -384,7 +384,7 @@ def test_a_key_with_a_ttl_has_a_session_of_its_own_that_ends_with_it():
     assert cluster.fsm.fsm.get("a") is None
 
 
-def test_who_has_no_session_binds_nothing():
+def test_ephemeral_key_requires_session():
     cluster = Cluster(make_store())
     with pytest.raises(CommandFailedError) as caught:
         cluster.ask(do(), commands.write({"a": b"1"}, bound=True))
@@ -395,7 +395,7 @@ def test_who_has_no_session_binds_nothing():
 
 
 class Raw(FSM):
-    """A state that its users write as they like."""
+    """An FSM whose snapshot is arbitrary bytes."""
 
     def __init__(self, in_pieces=0):
         self.state, self.in_pieces = b"", in_pieces
@@ -424,7 +424,7 @@ class RawSnapshot(FSMSnapshot):
     "state",
     [b"5", b"pyraft-sess", b"pyraft-sessions-1\n", b"pyraft-sessions-1\nwhatever", b"pyraft-session? no\n"],
 )
-def test_a_state_without_sessions_is_stored_as_before_and_opens_whatever_it_is(state, in_pieces):
+def test_snapshot_without_sessions_is_unwrapped_and_always_restorable(state, in_pieces):
     fsm, restored = Sessions(Raw(in_pieces)), Sessions(Raw())
     fsm.apply(Log(1, 1, data=state))
 
@@ -436,7 +436,7 @@ def test_a_state_without_sessions_is_stored_as_before_and_opens_whatever_it_is(s
         assert stored == state
 
 
-def test_what_is_not_whole_is_not_restored():
+def test_truncated_snapshot_is_rejected():
     cluster = Cluster(make_ledger())
     session = cluster.ask(open_session(10))
     cluster.ask(do(session, 1, 1), b"a")
@@ -447,11 +447,11 @@ def test_what_is_not_whole_is_not_restored():
             make_ledger().restore(io.BytesIO(whole[:length]))
 
 
-# ── every promise of a state machine ──
+# ── conformance ──
 
 
 def scripts(rng, clients=3, count=70):
-    """What a few clients send, with everything that networks do to it.  Entries as ``check_fsm`` numbers them."""
+    """Return client commands with duplicates and reordering, indexed as ``check_fsm`` indexes them."""
     state, entries = {}, []
     for place in range(count):
         index = 3 + place + place // 7
@@ -484,13 +484,13 @@ def scripts(rng, clients=3, count=70):
 
 
 @pytest.mark.parametrize("make", [make_ledger, make_batching_ledger, make_store])
-def test_it_keeps_every_promise_of_a_state_machine(make):
-    # Only what has a name is tried in processes of its own, too, which takes long.
+def test_sessions_passes_fsm_conformance_check(make):
+    # Only a named factory is also checked in subprocesses, which is slow.
     check_fsm(make if make is make_store else lambda: make(), scripts(random.Random(7)))
 
 
-def test_batches_make_no_difference_to_what_is_kept():
-    """Long answers and many repeats, divided in every way: the state must be the same to the byte."""
+def test_state_is_independent_of_batch_boundaries():
+    """With large results and many duplicates, every batching must produce byte-identical state."""
     rng = random.Random(3)
     logs, number, live = [Log(1, 1, extensions=open_session(10))], 1, make_batching_ledger()
     live.apply(logs[0])
@@ -513,7 +513,7 @@ def test_batches_make_no_difference_to_what_is_kept():
     assert any(b"TooManyUnanswered" in answer for answer in next(iter(outcomes))[0])
 
 
-def test_sessions_go_around_a_state_machine_and_not_around_themselves():
+def test_sessions_requires_an_unwrapped_fsm_instance():
     for wrong in (Store, None, Sessions(Store())):
         with pytest.raises(ConfigError, match="must be an FSM instance"):
             Sessions(wrong)

@@ -1,4 +1,4 @@
-"""The Store: revisions, expectations, order, and what it shows to others while it changes."""
+"""Tests for the key-value store: revisions, compare-and-set, paging and change feeds."""
 
 import io
 import random
@@ -33,8 +33,8 @@ EVERYTHING = [
 ]
 
 
-def test_it_keeps_every_promise_of_a_state_machine():
-    # With a name it would be tried in processes of its own, too: test_sessions.py does that.
+def test_store_passes_fsm_conformance_check():
+    # The lambda skips the slow subprocess checks, which test_sessions.py runs.
     check_fsm(lambda: Store(), EVERYTHING)
 
 
@@ -48,7 +48,7 @@ def test_the_revision_of_a_key_is_the_index_of_its_last_write():
     assert store.get("c") is None
 
 
-def test_a_write_happens_as_a_whole_or_not_at_all():
+def test_write_is_atomic():
     store = Store()
     feed(store, write({"a": b"1", "b": b"2"}), first=7)
 
@@ -61,14 +61,14 @@ def test_a_write_happens_as_a_whole_or_not_at_all():
     assert store.page().entries == [Entry("a", b"9", 9)]
 
 
-def test_the_answer_to_a_delete_says_whether_there_was_something():
+def test_delete_result_shows_whether_key_existed():
     store = Store()
     feed(store, write({"a": b"1"}), first=1)
 
     assert feed(store, write({}, ["a"]), write({}, ["a"]), write({}, [], {"a": 0}), first=2) == [2, 0, 4]
 
 
-def test_numbers_are_added_up_and_nothing_else_is():
+def test_add_accepts_only_integer_values():
     store = Store()
 
     answers = feed(
@@ -80,7 +80,7 @@ def test_numbers_are_added_up_and_nothing_else_is():
     assert [answer.kind for answer in answers[3:]] == ["NotANumber", "NotANumber"]
 
 
-def test_pages_follow_each_other_in_order_whatever_was_written_when():
+def test_pages_are_in_key_order_regardless_of_write_order():
     store, model, rng = Store(), {}, random.Random(5)
     for index in range(1, 4001):
         key = f"{rng.choice('abc')}/{rng.randrange(1500)}"
@@ -100,7 +100,7 @@ def test_pages_follow_each_other_in_order_whatever_was_written_when():
         assert seen == sorted(item for item in model.items() if item[0].startswith(prefix))
 
 
-def test_a_page_ends_before_it_is_too_large_and_has_one_key_at_least():
+def test_page_is_limited_in_bytes_but_has_at_least_one_key():
     store = Store()
     feed(store, write({"a": b"x" * 9000, "b": b"", "c": b"x" * 9000}), first=1)
 
@@ -109,7 +109,7 @@ def test_a_page_ends_before_it_is_too_large_and_has_one_key_at_least():
     assert store.page(most_bytes=10_000).more
 
 
-def test_a_page_is_of_one_index_while_commands_go_on():
+def test_page_is_consistent_during_concurrent_writes():
     store, torn = Store(), []
     feed(store, write({"a": b"0", "b": b"0"}), first=1)
     over = threading.Event()
@@ -133,7 +133,7 @@ def test_a_page_is_of_one_index_while_commands_go_on():
     assert not torn
 
 
-def test_a_full_store_refuses_what_makes_it_larger_and_nothing_else():
+def test_full_store_rejects_only_writes_that_grow_it():
     store = Store()
     store.set_limit("store_bytes", 1000)
     feed(store, write({"a": b"x" * 800}), first=1)
@@ -149,7 +149,7 @@ def test_a_full_store_refuses_what_makes_it_larger_and_nothing_else():
 
 
 class Follower:
-    """Has what a client has that follows changes."""
+    """A client-side replica built from the change feed."""
 
     def __init__(self, prefix, most_bytes):
         self.prefix, self.most_bytes, self.cursor = prefix, most_bytes, None
@@ -168,7 +168,7 @@ class Follower:
 
 
 @pytest.mark.parametrize("recent_bytes", [0, 600, 5000, 1 << 20])
-def test_who_follows_the_changes_has_the_same_state_however_small_the_ring(recent_bytes):
+def test_watcher_converges_for_any_history_buffer_size(recent_bytes):
     rng = random.Random(recent_bytes)
     stores = [Store(recent_bytes=recent_bytes), Store(recent_bytes=recent_bytes // 2)]
     followers = [Follower(prefix, size) for prefix in ("", "a", "nobody") for size in (0, 500, 1 << 20)]
@@ -190,7 +190,7 @@ def test_who_follows_the_changes_has_the_same_state_however_small_the_ring(recen
     assert (followers[0].restarts > 100) == (recent_bytes < 1000)
 
 
-def test_a_member_that_is_behind_has_nothing_new_for_who_saw_more():
+def test_lagging_member_returns_no_changes_for_newer_cursor():
     store = Store()
     feed(store, write({"a": b"1"}), first=5)
 
@@ -199,7 +199,7 @@ def test_a_member_that_is_behind_has_nothing_new_for_who_saw_more():
     assert store.changes(None).is_whole
 
 
-def test_who_followed_before_an_older_state_was_restored_gets_all_of_it():
+def test_watcher_is_reset_after_restore_of_older_state():
     store, before, since = Store(), Follower("", 1 << 20), Follower("", 1 << 20)
     feed(store, write({"a": b"old"}), first=4)
     backup = state_of(store)
@@ -215,7 +215,7 @@ def test_who_followed_before_an_older_state_was_restored_gets_all_of_it():
     assert (before.restarts, since.restarts) == (2, 1)
 
 
-def test_who_followed_before_an_older_state_was_restored_gets_it_although_nobody_writes():
+def test_watcher_is_reset_after_restore_without_later_writes():
     store, follower = Store(), Follower("", 1 << 20)
     feed(store, write({"a": b"old"}), first=4)
     backup = state_of(store)
@@ -228,11 +228,11 @@ def test_who_followed_before_an_older_state_was_restored_gets_it_although_nobody
     assert changes.is_whole
     assert (changes.puts["a"].value, changes.index) == (b"old", 4)
     assert store.changes(changes.index) is None
-    assert store.changes(9) is None  # who has seen more than we ever had knows of a member that is further
+    assert store.changes(9) is None  # a cursor beyond any local index came from a member that is ahead
 
 
-def test_who_was_behind_a_snapshot_that_was_restored_gets_the_whole_state():
-    """As a watch does whose member starts again, or is sent a snapshot, where nobody writes afterwards."""
+def test_watcher_behind_restored_snapshot_gets_full_state():
+    """This happens when a watch's member restarts or installs a snapshot and no write follows."""
     store, restored, follower = Store(), Store(), Follower("", 1 << 20)
     feed(store, write({"a": b"1", "b": b"1"}), first=1)
     follower.look(store)
@@ -243,7 +243,7 @@ def test_who_was_behind_a_snapshot_that_was_restored_gets_the_whole_state():
     assert {key: entry.value for key, entry in follower.table.items()} == {"a": b"2"}
 
 
-def test_subscribers_hear_of_commands_and_restores_and_cannot_stop_them(caplog):
+def test_subscribers_are_notified_and_their_errors_are_only_logged(caplog):
     store, heard = Store(), []
     store.subscribe(lambda: 1 / 0)
     cancel = store.subscribe(lambda: heard.append(store.index))
@@ -257,7 +257,7 @@ def test_subscribers_hear_of_commands_and_restores_and_cannot_stop_them(caplog):
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_nobody_is_forgotten_who_subscribes_while_others_go():
+def test_subscription_is_not_lost_during_concurrent_unsubscribes():
     store, switch = Store(), sys.getswitchinterval()
     is_over = threading.Event()
 
@@ -280,7 +280,7 @@ def test_nobody_is_forgotten_who_subscribes_while_others_go():
     assert heard == [*range(500)]
 
 
-def test_a_snapshot_that_is_not_whole_is_refused_and_the_state_stays():
+def test_corrupt_snapshot_is_rejected_and_state_is_unchanged():
     store = Store()
     feed(store, *EVERYTHING, first=3)
     whole, entries = state_of(store), store.page().entries
@@ -299,7 +299,7 @@ def test_a_snapshot_that_is_not_whole_is_refused_and_the_state_stays():
     assert store.page().entries == entries
 
 
-def test_a_simulated_cluster_takes_a_refusal_for_an_answer():
+def test_rejected_commands_do_not_stop_simulated_cluster():
     with SimCluster(servers=3, seed=1, fsm=Store) as cluster:
         revision = cluster.apply(write({"a": b"1"}))
         with pytest.raises(ConflictError):
@@ -310,6 +310,6 @@ def test_a_simulated_cluster_takes_a_refusal_for_an_answer():
         cluster.check()
 
 
-def test_a_ring_needs_a_size():
+def test_recent_bytes_must_be_an_integer():
     with pytest.raises(ConfigError, match="recent_bytes"):
         Store(recent_bytes="64 MiB")

@@ -1,13 +1,13 @@
-"""Feeds the decoders of both transports with bytes that a broken or hostile peer might send.
+"""Fuzz the decoders of both transports with bytes that a faulty or hostile peer might send.
 
     python -m tests.unit.transport.fuzz --inputs 1000000
 
-Whatever comes in, a decoder returns a message that can be encoded again, or raises a RaftError;
-it ends; and what it takes of memory is bounded by the size of the input.  An input that breaks
-this is printed with its number, which makes it again: ``--seed S --first N --inputs 1``.
+For any input, a decoder must terminate, use memory bounded by the input size, and either return a message
+that can be re-encoded or raise a RaftError. A failing input is printed with its number. Reproduce it with
+``--seed S --first N --inputs 1``.
 
-Inputs are Go's recorded messages and our own with a few bytes damaged, well-formed values with
-senseless fields, and noise.
+Inputs are mutations of recorded Go messages and of pyraft messages, well-formed values with random fields,
+and random bytes.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ from pyraft.transport._tcp import requests as msgpack_requests
 from pyraft.transport._tcp import requests as tcp_requests
 
 FREE_BYTES = 512 * 1024
-"""What decoding may take however small the input is: buffers, caches, the text of an error."""
+"""Memory allowed for any input, to cover buffers, caches and error messages."""
 TIMES_INPUT = 64
-"""What it may take for each byte of the input beyond that."""
+"""Additional memory allowed per input byte."""
 HANG_SECONDS = 120.0
 INPUTS_BETWEEN_SIGNS_OF_LIFE = 1000
 _MEMORY_EVERY = 64
-"""Tracing allocations is slow, so one of so many inputs is traced."""
+"""Sampling interval for tracing allocations, which is slow."""
 
 HEADER = RpcHeader("n1", "10.0.0.1:7000")
 CONFIGURATION = Configuration((Server("n1", "a:1"), Server("n2", "b:2", Suffrage.NONVOTER)))
@@ -83,17 +83,17 @@ Decode = Callable[[bytes], object]
 
 
 def golden(transport: str) -> dict[str, bytes]:
-    """Go's recorded messages of one transport, by name."""
+    """Return the recorded Go messages for ``transport``, by name."""
     lines = (Path(__file__).parent / f"golden_{transport}.txt").read_text(encoding="utf-8").splitlines()
     fields = [line.split() for line in lines if line and not line.startswith("#")]
     return {name: bytes.fromhex(data) for name, data in fields if data != "-"}
 
 
-# ── what is decoded ──
+# ── decoders ──
 
 
 def _again(decode: Callable[[bytes], object], encode: Callable[[object], bytes], data: bytes) -> object:
-    """Decode, encode, and decode what that gave: it must be encoded to the same bytes again."""
+    """Decode ``data`` and check that its encoding is stable across another round trip."""
     message = decode(data)
     encoded = encode(message)
     assert encode(decode(encoded)) == encoded, f"{message!r} becomes something else on the way"
@@ -108,7 +108,7 @@ def _grpc_snapshot(data: bytes) -> object:
 
 
 def protobuf_decoders() -> dict[str, Decode]:
-    """Every decoder of the gRPC transport, by the name of what it decodes."""
+    """Return all decoders of the gRPC transport, by message name."""
     decoders: dict[str, Decode] = {}
     for method in [*grpc_codec.METHODS.values(), grpc_codec.PIPELINE]:
         decoders[f"{method.name} request"] = partial(_again, method.decode_request, method.encode_request)
@@ -124,7 +124,7 @@ def protobuf_decoders() -> dict[str, Decode]:
 
 
 def _reader(data: bytes, step: int) -> tcp_reader.MessageReader:
-    """A connection on which ``data`` comes in pieces of ``step`` bytes, and then ends."""
+    """Return a reader that receives ``data`` in chunks of ``step`` bytes, then EOF."""
     position = 0
 
     def fill(_: bool) -> bytes:
@@ -148,7 +148,7 @@ def _started(data: bytes) -> tcp_reader.MessageReader:
 
 
 def _requests(step: int, data: bytes) -> object:
-    """A connection of requests, read as the transport does."""
+    """Read a stream of requests as the transport does."""
     reader = _reader(data, step)
     count = 0
     while reader.begin():
@@ -159,7 +159,7 @@ def _requests(step: int, data: bytes) -> object:
             request = call.decode_request(fields)
         except tcp_reader.MalformedError:
             raise
-        except RaftError:  # is answered, and the connection goes on
+        except RaftError:  # the transport sends an error and keeps the connection
             request = None
         if request is not None:
             _stays_the_same(tcp_codec.encode_request(request))
@@ -184,7 +184,7 @@ def _answers(call: tcp_codec.Call, data: bytes) -> object:
 
 
 def msgpack_decoders() -> dict[str, Decode]:
-    """Every decoder of the TCP transport, by the name of what it decodes."""
+    """Return all decoders of the TCP transport, by message name."""
     decoders: dict[str, Decode] = {
         "requests": partial(_requests, 65536),
         "requests, bytewise": partial(_requests, 1),
@@ -198,7 +198,7 @@ def msgpack_decoders() -> dict[str, Decode]:
     return decoders
 
 
-# ── what is fed ──
+# ── inputs ──
 
 _TELLING_BYTES = bytes.fromhex(
     "00 01 02 0a 12 1a 32 3a 52 7f 80 8f 90 9f a0 bf c0 c1 c2 c4 c7 c9 ca cb cc cf"
@@ -208,7 +208,7 @@ _TELLING_LENGTHS = [bytes.fromhex(h) for h in ("ffffffff", "7fffffff", "80000000
 
 
 def damage(rng: random.Random, data: bytes, others: list[bytes]) -> bytes:
-    """``data`` with one to eight accidents."""
+    """Return ``data`` with one to eight random mutations."""
     out = bytearray(data)
     for _ in range(rng.choice((1, 1, 1, 2, 3, 8))):
         at = rng.randrange(len(out) + 1)
@@ -246,7 +246,7 @@ def _number(rng: random.Random) -> int:
 
 
 def protobuf_value(rng: random.Random, depth: int = 0) -> bytes:
-    """A well-formed message whose fields mean nothing."""
+    """Return a well-formed protobuf message with random fields."""
     out = b""
     for _ in range(rng.choice((0, 1, 3, 8))):
         number = rng.choice((*range(1, 13), 1001, 1002, 536_870_911))
@@ -272,7 +272,7 @@ _NAMES = sorted(
 
 
 def msgpack_value(rng: random.Random, depth: int = 0) -> bytes:
-    """A well-formed value whose fields mean nothing."""
+    """Return a well-formed msgpack value with random fields."""
     match rng.randrange(9 if depth < 5 else 6):
         case 0:
             return bytes((rng.choice((0, 1, 2, 3, 4, 0x70, 0x71, 0x7F, 0xE0, 0xFF)),))
@@ -312,7 +312,7 @@ def _msgpack_stream(rng: random.Random) -> bytes:
 
 
 def _repeated(rng: random.Random, grow: Callable[[random.Random], bytes]) -> bytes:
-    """Something small very often, which is what costs memory."""
+    """Return a small value repeated many times, which stresses memory use."""
     piece = rng.choice(
         (grow(rng), rng.randbytes(rng.randint(1, 3)), bytes((rng.choice(_TELLING_BYTES),)) * 2)
     )
@@ -321,7 +321,7 @@ def _repeated(rng: random.Random, grow: Callable[[random.Random], bytes]) -> byt
 
 
 class Target:
-    """Decoders, and what they are fed with."""
+    """A set of decoders and the generator of their inputs."""
 
     def __init__(
         self, decoders: dict[str, Decode], seeds: dict[str, bytes], grow: Callable[[random.Random], bytes]
@@ -333,7 +333,7 @@ class Target:
         self._grow = grow
 
     def make(self, seed: int, number: int) -> tuple[str, bytes]:
-        """Input ``number``: for which decoder, and its bytes."""
+        """Return the decoder name and the bytes of input ``number``."""
         rng = random.Random((seed << 40) + number)
         name = self._names[number % len(self._names)]
         luck = rng.random()
@@ -350,7 +350,7 @@ class Target:
 
 
 def _seeds_for(decoder: str, seeds: dict[str, bytes]) -> list[bytes]:
-    """Those of the messages that ``decoder`` is for: the words of its name are in theirs."""
+    """Return the seeds whose names match ``decoder``, or all seeds if none does."""
     words = (
         decoder.lower().replace("requests", "request").replace("answer", "response").replace(",", "").split()
     )
@@ -377,18 +377,18 @@ def targets() -> dict[str, Target]:
     }
 
 
-# ── feeding ──
+# ── running ──
 
 
 class Broken(Exception):
-    """A decoder did what it must not."""
+    """A decoder violated its contract."""
 
 
 def feed(decode: Decode, data: bytes, trace: bool) -> str:
-    """Decode once; return what came of it.
+    """Decode one input and return the name of the outcome.
 
     Raises:
-        Broken: another exception than ours, or too much memory.
+        Broken: If the decoder raised anything but a RaftError or used too much memory.
     """
     if trace:
         tracemalloc.start()
@@ -408,10 +408,10 @@ def feed(decode: Decode, data: bytes, trace: bool) -> str:
 
 
 def run(target: Target, seed: int, first: int, inputs: int) -> Counter[str]:
-    """Feed so many inputs; return how they ended.
+    """Decode ``inputs`` inputs and count their outcomes.
 
     Raises:
-        Broken: naming the input.
+        Broken: If a decoder fails. The message identifies the input.
     """
     outcomes: Counter[str] = Counter()
     for number in range(first, first + inputs):

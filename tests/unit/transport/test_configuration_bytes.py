@@ -1,4 +1,4 @@
-"""A configuration's bytes are those of the Go library; vectors made with hashicorp/raft v1.7.3."""
+"""Tests that configurations are encoded as in Go. The vectors come from hashicorp/raft v1.7.3."""
 
 import msgpack
 import pytest
@@ -58,7 +58,7 @@ def test_encoded_as_go_does_and_decoded_back(name):
 
 
 @pytest.mark.parametrize("name", GOLDEN_STARTS)
-def test_long_values_begin_as_go_writes_them(name):
+def test_long_values_use_same_headers_as_go(name):
     configuration, expected = GOLDEN_STARTS[name]
     encoded = encode_configuration(configuration)
     assert encoded.hex().startswith(expected)
@@ -102,7 +102,7 @@ TOLERATED = {
 
 
 @pytest.mark.parametrize("name", TOLERATED)
-def test_what_go_takes_is_taken(name):
+def test_encodings_accepted_by_go_are_accepted(name):
     data, expected = TOLERATED[name]
     assert decode_configuration(data) == expected
 
@@ -127,12 +127,12 @@ def test_what_go_takes_is_taken(name):
     ],
     ids=bytes.hex,
 )
-def test_what_is_no_configuration_is_refused_with_one_kind_of_error(data):
+def test_invalid_encoding_raises_corrupt_store_error(data):
     with pytest.raises(CorruptStoreError):
         decode_configuration(data)
 
 
-def test_every_byte_string_is_a_configuration_or_one_kind_of_error():
+def test_mutated_bytes_decode_or_raise_corrupt_store_error():
     good = bytes.fromhex(GOLDEN["voter, nonvoter, staging"][1])
     for at in range(len(good)):
         for value in (0x00, 0x80, 0xC0, 0xC1, 0xD9, 0xDF, 0xFF):

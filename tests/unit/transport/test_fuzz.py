@@ -1,4 +1,4 @@
-"""The decoders stand what fuzz.py feeds them; a longer run is ``python -m tests.unit.transport.fuzz``."""
+"""A short fuzzing run and memory limit tests. For a longer run, use ``python -m tests.unit.transport.fuzz``."""
 
 import gc
 import tracemalloc
@@ -16,8 +16,8 @@ MEBI = 1024 * 1024
 
 
 @pytest.mark.parametrize("name", ["protobuf", "msgpack"])
-def test_thousands_of_damaged_inputs_raise_nothing_but_our_errors(name, monkeypatch):
-    monkeypatch.setattr(fuzz, "HANG_SECONDS", 0)  # pytest has its own
+def test_fuzzed_inputs_raise_only_raft_errors(name, monkeypatch):
+    monkeypatch.setattr(fuzz, "HANG_SECONDS", 0)  # pytest has its own timeout
 
     outcomes = fuzz.run(fuzz.targets()[name], seed=1, first=0, inputs=6000)
 
@@ -42,19 +42,19 @@ def leak(data):
         (lambda data: fuzz._again(len, lambda n: b"x" * (n + 1), data), "AssertionError"),
     ],
 )
-def test_it_finds_what_a_decoder_must_not_do(does, says):
+def test_fuzzer_detects_faulty_decoder(does, says):
     with pytest.raises(fuzz.Broken, match=says):
         fuzz.run(a_decoder_that(does), seed=0, first=0, inputs=200)
 
 
-def test_an_input_is_made_again_from_its_number():
+def test_input_is_reproducible_from_its_number():
     target = fuzz.targets()["msgpack"]
 
     assert target.make(3, 77) == target.make(3, 77) != target.make(4, 77)
 
 
 def peak_of(decode, data):
-    """What of memory ``decode`` takes at its most, and what it keeps, in Python's own allocations."""
+    """Return the peak and retained Python memory of a failing ``decode(data)``."""
     gc.collect()
     tracemalloc.start()
     try:
@@ -67,7 +67,7 @@ def peak_of(decode, data):
     return peak, kept
 
 
-def test_entries_of_nothing_are_counted_before_they_are_made():
+def test_too_many_empty_entries_are_rejected_before_allocation():
     data = b"\x32\x00" * (MEBI // 2)
     decode = grpc_codec.METHODS[fuzz.AppendEntriesRequest].decode_request
 
@@ -76,7 +76,7 @@ def test_entries_of_nothing_are_counted_before_they_are_made():
     assert peak_of(decode, data)[0] < MEBI
 
 
-def test_a_configuration_of_millions_of_nothings_is_not_even_begun():
+def test_huge_configuration_is_rejected_before_allocation():
     data = b"\xdd" + (2 * MEBI).to_bytes(4, "big") + b"\x90" * (2 * MEBI)
 
     for decode in (decode_configuration, decode_peers):
@@ -85,7 +85,7 @@ def test_a_configuration_of_millions_of_nothings_is_not_even_begun():
         assert peak_of(decode, data)[0] < MEBI
 
 
-def test_long_names_of_senders_are_refused_and_not_kept():
+def test_long_sender_ids_are_rejected_and_not_cached():
     def on_grpc(id_):
         header = b"\x12" + fuzz._varint(len(id_)) + id_
         return grpc_codec.METHODS[TimeoutNowRequest].decode_request(
@@ -100,4 +100,5 @@ def test_long_names_of_senders_are_refused_and_not_kept():
         kept = [peak_of(decode, b"%d" % i + b"x" * (MEBI // 4))[1] for i in range(3)]
         assert (
             min(kept) < MEBI // 16
-        )  # each would keep its own; a thread of an earlier test may allocate meanwhile
+            # A leak would show in every run. Use the minimum, because threads of earlier tests may allocate too.
+        )

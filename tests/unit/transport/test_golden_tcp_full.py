@@ -1,4 +1,4 @@
-"""Every message of the TCP transport with every field filled: Go's bytes from ours, and ours from Go's."""
+"""Tests that every TCP message, with all fields set, encodes to and decodes from the bytes that Go writes."""
 
 from dataclasses import fields
 from pathlib import Path
@@ -73,7 +73,7 @@ ONLY_OURS = {"foreign", "hint_index", "hint_term", "lease", "lineage", "promised
 
 
 def written():
-    """The bytes that we write for each message, without the type of a request and the error of an answer."""
+    """Return pyraft's encoding of each message, without the request type or the response error prefix."""
     requests = {name: wire.encode_request(message)[1:] for name, message in REQUESTS.items()}
     answers = {
         name: wire.encode_answer(wire._CALLS[kind], answer)[1:] for name, (kind, answer) in RESPONSES.items()
@@ -81,7 +81,7 @@ def written():
     return requests | answers
 
 
-def test_every_message_is_there_with_every_field_filled():
+def test_golden_file_covers_every_message_and_field():
     assert GOLDEN.keys() == REQUESTS.keys() | RESPONSES.keys()
     first = {type(message): message for message in reversed(REQUESTS.values())}
     first |= {type(message): message for _, message in reversed(RESPONSES.values())}
@@ -94,12 +94,12 @@ def test_every_message_is_there_with_every_field_filled():
 
 
 @pytest.mark.parametrize("name", GOLDEN)
-def test_what_we_write_is_what_go_writes(name):
+def test_encoding_matches_go(name):
     assert written()[name] == GOLDEN[name]
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_what_go_asks_is_read(name):
+def test_go_requests_are_decoded(name):
     expected = REQUESTS[name]
     number = wire.call_of(expected).number
     call, values = wire.read_request(reader(bytes((number,)) + GOLDEN[name], 7))
@@ -108,7 +108,7 @@ def test_what_go_asks_is_read(name):
 
 
 @pytest.mark.parametrize("name", RESPONSES)
-def test_what_go_answers_is_read(name):
+def test_go_responses_are_decoded(name):
     kind, expected = RESPONSES[name]
 
     assert wire.read_answer(reader(b"\xa0" + GOLDEN[name], 7), wire._CALLS[kind]) == expected

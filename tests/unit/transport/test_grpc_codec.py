@@ -1,4 +1,4 @@
-"""What goes over the wire is, byte for byte, what the Go library writes."""
+"""Tests that gRPC messages match the Go library's encoding byte for byte."""
 
 import random
 from pathlib import Path
@@ -102,17 +102,17 @@ SNAPSHOT_RESPONSES = {
     "install_snapshot_response": InstallSnapshotResponse(HEADER, 3, True),
     "install_snapshot_response_defaults": InstallSnapshotResponse(EMPTY, 0),
 }
-# What Go may send and we never do.
+# Messages that Go may send but pyraft never does.
 ONLY_FROM_GO = {
     "request_vote_response_peers",
     "timeout_now_response_no_header",
-    "install_snapshot_request",  # its configuration is cut short
+    "install_snapshot_request",  # its configuration is truncated
     "install_snapshot_request_version_0",
 }
 
 
 def as_read(log):
-    """Go's zero time is one that nobody knows."""
+    """Return ``log`` as it is decoded: Go's zero time becomes an unknown time."""
     if log.appended_at != GO_ZERO_TIME:
         return log
     return Log(log.index, log.term, log.type, log.data, log.extensions)
@@ -155,26 +155,26 @@ def test_a_response_is_encoded_as_go_does_and_decoded_back(name):
     assert method.decode_response(GOLDEN[name]) == response
 
 
-def test_what_only_go_sends_is_understood():
+def test_go_only_messages_are_decoded():
     assert VOTE.decode_response(GOLDEN["request_vote_response_peers"]) == RequestVoteResponse(HEADER, 3, True)
     assert TIMEOUT_NOW.decode_response(b"") == TimeoutNowResponse(EMPTY)
 
 
 @pytest.mark.parametrize("name", SNAPSHOT_REQUESTS)
-def test_a_snapshot_is_announced_as_go_does(name):
+def test_snapshot_request_matches_go(name):
     request = SNAPSHOT_REQUESTS[name]
     assert wire_snapshots.encode_install_snapshot(request) == GOLDEN[name]
     assert wire_snapshots.decode_install_snapshot(GOLDEN[name]) == (request, b"")
 
 
 @pytest.mark.parametrize("name", SNAPSHOT_RESPONSES)
-def test_a_snapshot_is_answered_as_go_does(name):
+def test_snapshot_response_matches_go(name):
     response = SNAPSHOT_RESPONSES[name]
     assert wire_snapshots.encode_install_snapshot_response(response) == GOLDEN[name]
     assert wire_snapshots.decode_install_snapshot_response(GOLDEN[name]) == response
 
 
-def test_a_snapshot_s_bytes_are_sent_as_go_does():
+def test_snapshot_chunk_matches_go():
     assert wire_snapshots.encode_snapshot_chunk(b"chunk") == GOLDEN["install_snapshot_request_data"]
     assert wire_snapshots.decode_snapshot_chunk(GOLDEN["install_snapshot_request_data"]) == b"chunk"
     assert wire_snapshots.decode_snapshot_chunk(
@@ -188,11 +188,11 @@ def test_the_first_message_of_a_snapshot_may_carry_bytes():
     assert wire_snapshots.decode_install_snapshot(data) == (request, b"first")
 
 
-def test_a_snapshot_from_before_configurations_has_the_voters_as_of_its_index():
+def test_version_0_snapshot_builds_configuration_from_peers():
     request, _ = wire_snapshots.decode_install_snapshot(GOLDEN["install_snapshot_request_version_0"])
     voters = Configuration.of_voters({"10.0.0.1:7000": "10.0.0.1:7000", "10.0.0.3:7000": "10.0.0.3:7000"})
     assert request == InstallSnapshotRequest(HEADER, 3, 12, 2, voters, 12, 7, snapshot_version=0)
-    # Sent on, it is what Go sent.
+    # Re-encoding reproduces Go's bytes.
     assert wire_snapshots.encode_install_snapshot(request) == GOLDEN["install_snapshot_request_version_0"]
 
 
@@ -219,7 +219,7 @@ def announced(**fields):
         (b"\xff", "InstallSnapshotRequest"),
     ],
 )
-def test_what_cannot_be_a_snapshot_is_a_transport_error_that_says_why(data, text):
+def test_invalid_snapshot_request_raises_transport_error_with_reason(data, text):
     with pytest.raises(TransportError, match=text):
         wire_snapshots.decode_install_snapshot(data)
 
@@ -243,22 +243,22 @@ def test_a_snapshot_of_an_impossible_size_is_not_sent(size):
         ("/PyRaft/Ask", AskRequest(HEADER, "n2", b"\x00\xff"), AskResponse(HEADER, b"\xff", "é")),
     ],
 )
-def test_our_own_calls_round_trip(path, request_, answer):
+def test_pyraft_specific_rpcs_round_trip(path, request_, answer):
     method = METHODS[type(request_)]
     assert method.path == path
     assert method.decode_request(method.encode_request(request_)) == request_
     assert method.decode_response(method.encode_response(answer)) == answer
 
 
-def test_the_term_of_timeout_now_is_a_field_that_go_does_not_know():
+def test_timeout_now_term_uses_field_unknown_to_go():
     request = TimeoutNowRequest(HEADER, LARGEST)
     data = TIMEOUT_NOW.encode_request(request)
     assert TIMEOUT_NOW.decode_request(data) == request
-    # What Go knows of it comes first and is the same; then field 1001, a varint.
+    # The fields that Go knows come first, unchanged, followed by field 1001 as a varint.
     assert data.removeprefix(GOLDEN["timeout_now_request"]).startswith(b"\xc8\x3e")
 
 
-def test_paths_are_those_of_go():
+def test_rpc_paths_match_go():
     assert {method.path for method in METHODS.values()} | {PIPELINE.path} == {
         "/RaftTransport/AppendEntries",
         "/RaftTransport/AppendEntriesPipeline",
@@ -271,8 +271,8 @@ def test_paths_are_those_of_go():
     }
 
 
-def test_received_entries_keep_the_bytes_they_came_as():
-    # Fields out of order and one that we do not know: still the same entry, and the same bytes.
+def test_received_entries_keep_original_bytes():
+    # The fields are out of order and one is unknown, but the entry and its bytes are preserved.
     odd = b"\x22\x02hi" + b"\xc2\x3e\x01x" + b"\x10\x02" + b"\x08\x05"
     data = APPEND.encode_request(AppendEntriesRequest(HEADER, 3, 4, 2, (Log(encoded=odd),), 4))
 
@@ -283,12 +283,12 @@ def test_received_entries_keep_the_bytes_they_came_as():
     assert decode_log(log.encoded) == log
 
 
-def test_entries_that_were_received_are_sent_on_unchanged():
+def test_received_entries_are_forwarded_unchanged():
     first = APPEND.encode_request(AppendEntriesRequest(HEADER, 3, 6, 2, ALL_LOGS, 5))
     assert APPEND.encode_request(APPEND.decode_request(first)) == first
 
 
-def test_the_time_of_an_entry_is_read_when_somebody_asks():
+def test_entry_timestamp_is_decoded_on_access():
     data = GOLDEN["append_entries_request"]
     times = [log.appended_at for log in APPEND.decode_request(data).entries]
     assert times == [as_read(log).appended_at for log in ALL_LOGS]
@@ -309,13 +309,13 @@ def test_the_sender_falls_back_to_its_address():
     assert APPEND.decode_request(only_leader).header.addr == "10.0.0.1:7000"
 
 
-def test_an_entry_of_an_unknown_type_is_a_transport_error_that_says_what_to_do():
+def test_unknown_entry_type_raises_transport_error_with_advice():
     data = APPEND.encode_request(AppendEntriesRequest(HEADER, 3, entries=(Log(encoded=b"\x08\x01\x18\x09"),)))
     with pytest.raises(TransportError, match=r"unknown entry type 9.*upgrade"):
         APPEND.decode_request(data)
 
 
-def test_an_id_that_is_no_text_is_a_transport_error():
+def test_non_utf8_id_raises_transport_error():
     with pytest.raises(TransportError, match="UTF-8"):
         TIMEOUT_NOW.decode_request(b"\x0a\x03\x12\x01\xff")
 
@@ -333,7 +333,7 @@ DECODERS = {
 def test_garbage_is_a_transport_error_and_never_another_exception(name):
     rng = random.Random(7)
     samples = [rng.randbytes(rng.randrange(1, 60)) for _ in range(500)]
-    for data in GOLDEN.values():  # cut short, and with one byte changed
+    for data in GOLDEN.values():  # truncated, or with one byte changed
         samples += [data[:cut] for cut in range(0, len(data), 7)]
         for _ in range(20):
             if data:

@@ -1,4 +1,4 @@
-"""The receiving end of a snapshot: what it takes for complete, and what for broken."""
+"""Tests for how SnapshotReceiver distinguishes complete from failed streams."""
 
 import threading
 
@@ -21,27 +21,27 @@ def read_all(end, max_bytes=1000):
 
 
 @pytest.mark.parametrize("max_bytes", [1, 2, 3, 5, 1000])
-def test_pieces_are_joined_and_cut_as_the_reader_wants_them(max_bytes):
+def test_chunks_are_reassembled_for_any_read_size(max_bytes):
     end = receiver(7, b"ab", b"", b"cde", b"fg")
     end.close()
     assert read_all(end, max_bytes) == b"abcdefg"
-    assert end.read(max_bytes) == b""  # for ever
+    assert end.read(max_bytes) == b""  # EOF is permanent
 
 
-def test_a_piece_that_fits_is_handed_on_without_waiting_for_more():
+def test_available_chunk_is_returned_without_waiting():
     assert receiver(7, b"abc").read(1000) == b"abc"
 
 
-def test_an_end_before_the_announced_size_is_a_short_read():
+def test_close_before_declared_size_is_short_read():
     end = receiver(7, b"abc")
     end.close()
     assert end.read(10) == b"abc"
-    for _ in range(2):  # what is broken stays broken
+    for _ in range(2):  # the error is permanent
         with pytest.raises(TransportError, match="3 of 7 bytes: short read"):
             end.read(10)
 
 
-def test_more_than_was_announced_is_refused():
+def test_data_beyond_declared_size_is_rejected():
     end = receiver(7, b"abcdefg", b"h")
     end.close()
     assert end.read(10) == b"abcdefg"
@@ -49,21 +49,21 @@ def test_more_than_was_announced_is_refused():
         end.read(10)
 
 
-def test_all_bytes_without_an_end_are_not_complete_yet():
+def test_stream_is_incomplete_until_closed():
     end = receiver(3, b"abc")
     assert end.read(10) == b"abc"
     with pytest.raises(TransportError, match=r"no data received for 0\.01 s"):
         end.read(10)
 
 
-def test_a_break_is_raised_and_names_the_reason():
+def test_failure_is_raised_with_its_reason():
     end = receiver(7, b"abc")
     end.fail("the cable was cut")
     with pytest.raises(TransportError, match="the cable was cut"):
         read_all(end)
 
 
-def test_the_sender_hears_of_each_piece_when_it_is_read_and_not_before():
+def test_chunk_is_acknowledged_only_when_read():
     taken = []
     end = SnapshotReceiver(ThreadRuntime(), 4, lambda: taken.append(1))
     end.put(b"ab")
@@ -76,12 +76,12 @@ def test_the_sender_hears_of_each_piece_when_it_is_read_and_not_before():
     assert len(taken) == 2
 
 
-def test_a_reader_that_waits_is_woken_by_bytes():
+def test_blocked_reader_wakes_on_data():
     end = receiver(2, patience=10.0)
     threading.Timer(0.01, end.put, [b"ab"]).start()
     assert end.read(10) == b"ab"
 
 
-def test_reading_nothing_is_refused_because_it_would_look_like_the_end():
+def test_zero_byte_read_is_rejected():
     with pytest.raises(ValueError, match="max_bytes must be at least 1, got 0"):
         receiver(2, b"ab").read(0)

@@ -1,4 +1,4 @@
-"""What goes over TCP is, byte for byte, what the Go library writes; and what it must not do to us."""
+"""Tests that TCP messages match the Go library's encoding byte for byte, and that bad input is rejected."""
 
 import random
 import tracemalloc
@@ -82,7 +82,7 @@ SNAPSHOT = InstallSnapshotRequest(
 
 
 def reader(data, step=1 << 20, **options):
-    """A reader of a stream that brings ``data`` in pieces of ``step`` bytes."""
+    """Return a reader that receives ``data`` in chunks of ``step`` bytes."""
     pieces = (data[at : at + step] for at in range(0, len(data), step))
     made = tcp_reader.MessageReader(lambda _: next(pieces, b""), **options)
     made.begin()
@@ -115,20 +115,20 @@ def same(a, b):
 
 @pytest.mark.parametrize("name", REQUESTS)
 @pytest.mark.parametrize("step", [1, 7, 1000])
-def test_requests_are_gos_bytes_and_gos_bytes_are_requests(name, step):
+def test_requests_match_go_in_both_directions(name, step):
     assert wire.encode_request(REQUESTS[name]) == GOLDEN[f"{name}_request"]
     assert same(read(GOLDEN[f"{name}_request"], step), REQUESTS[name])
 
 
 @pytest.mark.parametrize("name", RESPONSES)
 @pytest.mark.parametrize("step", [1, 7, 1000])
-def test_answers_are_gos_bytes_and_gos_bytes_are_answers(name, step):
+def test_responses_match_go_in_both_directions(name, step):
     request, response = RESPONSES[name]
     assert wire.encode_answer(wire.call_of(request), response) == GOLDEN[f"{name}_response"]
     assert read_answer(GOLDEN[f"{name}_response"], request, step) == response
 
 
-def test_errors_are_gos_bytes_and_gos_bytes_are_errors():
+def test_errors_match_go_in_both_directions():
     text = "operation not supported with current protocol version"
     assert wire.encode_answer(wire.APPEND_ENTRIES, RaftError(text)) == GOLDEN["error_nil_resp_response"]
     request = REQUESTS["heartbeat"]
@@ -138,9 +138,10 @@ def test_errors_are_gos_bytes_and_gos_bytes_are_errors():
     assert read(GOLDEN["error_with_resp_request"]) == AppendEntriesRequest(LEADER, 98, 1, 0, [])
 
 
-def test_a_snapshots_request_is_gos_bytes_and_its_bytes_stay_in_the_stream():
+def test_snapshot_request_matches_go_and_leaves_data_in_stream():
     golden = GOLDEN["installsnapshot_request"]
-    # Go wrote other voters into the old field Peers than into Configuration; that alone differs.
+    # The only difference: the Go recording lists other voters in the legacy Peers field than in
+    # Configuration.
     peers = tcp_values.pack("Peers") + b"\xaa" + bytes.fromhex("92a26131a56164647233")
     ours = tcp_values.pack("Peers") + b"\xa4" + bytes.fromhex("91a26131")
     assert wire.encode_request(SNAPSHOT) == golden.removesuffix(b"hello world").replace(peers, ours)
@@ -156,7 +157,7 @@ def test_a_snapshots_request_is_gos_bytes_and_its_bytes_stay_in_the_stream():
     assert read_answer(GOLDEN["installsnapshot_response"], SNAPSHOT) == response
 
 
-def test_a_sender_that_takes_an_early_answer_says_so_in_a_key_that_go_skips():
+def test_early_response_flag_uses_key_that_go_ignores():
     _, fields = wire.read_request(
         reader(msgpack_requests.encode_install_snapshot(SNAPSHOT, takes_early_answer=True))
     )
@@ -183,10 +184,10 @@ def test_a_signed_number_is_written_as_go_does(size):
     assert msgpack.unpackb(tcp_values.pack_int(-size)) == -size
 
 
-def test_entries_are_gos_bytes():
+def test_entry_encoding_matches_go():
     assert tcp_requests.encode_log(HELLO) == GOLDEN["log_old_time"]
     assert tcp_requests.encode_log(Log()) == GOLDEN["log_zero"]
-    # Go tells an empty slice from nil; we know only empty, and write nil.
+    # Go distinguishes an empty slice from nil. pyraft does not, and writes nil.
     nil_data = GOLDEN["log_ext"].replace(b"\xa4Data\xa0", b"\xa4Data\xc0")
     assert tcp_requests.encode_log(WITH_EXTENSIONS) == nil_data
 
@@ -200,7 +201,7 @@ def test_entries_are_gos_bytes():
         ("log_ext", WITH_EXTENSIONS),
     ],
 )
-def test_gos_bytes_are_entries(name, log):
+def test_go_entries_are_decoded(name, log):
     got = tcp_requests.decode_log(GOLDEN[name])
     assert got == log
     assert got.encoded == log.encoded
@@ -220,7 +221,7 @@ def test_times_of_either_format_are_read(name, instant):
     assert tcp_values.decode_time(msgpack.unpackb(GOLDEN[name], raw=True)) == instant
 
 
-def test_configurations_are_gos_bytes():
+def test_configuration_encoding_matches_go():
     assert encode_configuration(SUFFRAGES) == GOLDEN["configuration_voter_nonvoter_staging"]
     standing = StandingResponse(LEADER, 3, 7, SUFFRAGES)
     data = wire.encode_answer(wire.call_of(StandingRequest()), standing)
@@ -274,7 +275,7 @@ EVERY_ANSWER = [
 
 @pytest.mark.parametrize("request_", EVERY_REQUEST, ids=lambda one: type(one).__name__)
 @pytest.mark.parametrize("step", [997, 1 << 20])
-def test_every_field_of_a_request_arrives(request_, step):
+def test_every_request_field_round_trips(request_, step):
     data = wire.encode_request(request_)
     stream = reader(data, step)
     call, fields = wire.read_request(stream)
@@ -284,12 +285,12 @@ def test_every_field_of_a_request_arrives(request_, step):
 
 
 @pytest.mark.parametrize(("request_", "answer"), EVERY_ANSWER, ids=lambda one: type(one).__name__)
-def test_every_field_of_an_answer_arrives(request_, answer):
+def test_every_response_field_round_trips(request_, answer):
     data = wire.encode_answer(wire.call_of(request_), answer)
     assert read_answer(data, request_, 13) == answer
 
 
-def test_messages_follow_each_other_on_one_stream():
+def test_consecutive_messages_are_read_from_one_stream():
     requests = [r for r in EVERY_REQUEST if not isinstance(r, InstallSnapshotRequest)]
     data = b"".join(wire.encode_request(request) for request in requests)
     pieces = (data[at : at + 4096] for at in range(0, len(data), 4096))
@@ -301,18 +302,18 @@ def test_messages_follow_each_other_on_one_stream():
     assert not stream.begin()
 
 
-# ── what Go takes, we take ──
+# ── input that Go accepts ──
 
 
-def test_a_go_leaders_largest_messages_are_taken():
-    """It sends 64 entries at a time, whatever their size."""
+def test_largest_go_batches_are_accepted():
+    """A Go leader sends 64 entries per request regardless of their size."""
     command = bytes(3 << 20)
     entries = [Log(i, 1, data=command) for i in range(1, 65)]
     got = read(wire.encode_request(AppendEntriesRequest(LEADER, 1, 0, 0, entries, 0)), step=64 << 20)
     assert [len(log.data) for log in got.entries] == 64 * [3 << 20]
 
 
-def test_other_writers_of_msgpack_are_understood():
+def test_other_msgpack_encodings_are_accepted():
     fields = {
         b"Zone": [1, 2, {b"x": None}],
         b"Term": 3,
@@ -339,13 +340,13 @@ def test_structs_as_arrays_are_understood():
     assert read_answer(answer, REQUESTS["heartbeat"]) == AppendEntriesResponse(FOLLOWER, 2, 10, True)
 
 
-def test_who_names_only_an_address_is_known_by_it():
+def test_sender_without_id_is_identified_by_address():
     for key, number in ((b"Leader", 0), (b"Candidate", 1), (b"Addr", 4)):
         request = read(bytes((number,)) + msgpack.packb({key: b"a1:1", b"ProtocolVersion": 2}))
         assert request.header == RpcHeader("a1:1", "a1:1", 2)
 
 
-# ── what is no message ──
+# ── invalid input ──
 
 BAD_FIELDS = {
     "a negative term": {"Term": -1},
@@ -363,7 +364,7 @@ BAD_FIELDS = {
 
 
 @pytest.mark.parametrize("fields", BAD_FIELDS.values(), ids=BAD_FIELDS)
-def test_fields_that_are_none_are_an_error_after_which_the_stream_goes_on(fields):
+def test_invalid_field_fails_request_but_stream_continues(fields):
     following = wire.encode_request(REQUESTS["timeoutnow"])
     stream = reader(b"\x00" + msgpack.packb(fields, use_bin_type=False) + following)
     call, got = wire.read_request(stream)
@@ -399,20 +400,20 @@ GARBAGE = {
 
 @pytest.mark.parametrize("data", GARBAGE.values(), ids=GARBAGE)
 @pytest.mark.parametrize("step", [1, 1000])
-def test_garbage_is_refused(data, step):
+def test_garbage_is_rejected(data, step):
     with pytest.raises(tcp_reader.MalformedError):
         wire.read_request(reader(data + bytes(100), step))
 
 
 @pytest.mark.parametrize("name", [*REQUESTS, "installsnapshot"])
-def test_a_request_that_ends_early_is_refused(name):
+def test_truncated_request_is_rejected(name):
     data = GOLDEN[f"{name}_request"].removesuffix(b"hello world")
     for end in range(1, len(data)):
         with pytest.raises(tcp_reader.MalformedError, match="message truncated after"):
             wire.read_request(reader(data[:end]))
 
 
-def test_an_answer_that_ends_early_or_is_none_is_refused():
+def test_truncated_or_malformed_response_is_rejected():
     request, _ = RESPONSES["requestvote"]
     data = GOLDEN["requestvote_response"]
     for end in range(1, len(data)):
@@ -427,7 +428,7 @@ def test_an_answer_that_ends_early_or_is_none_is_refused():
     "announces",
     [b"\x01\x81\xa1x\xdb\x7f\xff\xff\xff", b"\x00\x81\xa7Entries\x91\x81\xa4Data\xdb\x7f\xff\xff\xff"],
 )
-def test_two_gigabytes_cost_no_more_than_one_message_may(announces):
+def test_declared_2_gib_value_is_stopped_at_message_limit(announces):
     def fill(_):
         sent.append(65536)
         return announces if len(sent) == 1 else bytes(65536)
@@ -446,7 +447,7 @@ def test_two_gigabytes_cost_no_more_than_one_message_may(announces):
 
 @pytest.mark.parametrize("empty", [b"\x80", b"\x90", b"\xdc\x00\x00"])
 @pytest.mark.parametrize("beginning", [b"\x01\x81\xa1x", b"\x00\x81\xa7Entries\x91\x81\xa1x"])
-def test_lists_and_maps_of_nothing_are_not_made_by_the_million(beginning, empty):
+def test_many_empty_containers_are_rejected_with_bounded_memory(beginning, empty):
     def nothing(depth):
         return b"\xdc\x00\x40" + 64 * nothing(depth - 1) if depth else empty
 
@@ -456,10 +457,10 @@ def test_lists_and_maps_of_nothing_are_not_made_by_the_million(beginning, empty)
         wire.read_request(reader(data, 65536))
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert peak < 12 * len(data)  # made in full they would take fifty times as much
+    assert peak < 12 * len(data)  # decoding all of them would take 50 times the input size
 
 
-def test_entries_that_were_only_announced_cost_nothing():
+def test_declared_entry_count_allocates_no_memory():
     tracemalloc.start()
     with pytest.raises(tcp_reader.MalformedError):
         wire.read_request(reader(b"\x00\x81\xa7Entries\xdd\xff\xff\xff\xff\x80"))
@@ -468,7 +469,7 @@ def test_entries_that_were_only_announced_cost_nothing():
     assert peak < 1 << 20
 
 
-def test_small_entries_without_end_are_cut_off():
+def test_endless_stream_of_small_entries_is_rejected():
     data = chain([b"\x00\x81\xa7Entries\xdd\xff\xff\xff\xff"], iter(lambda: b"\x80" * 1000, None))
     stream = tcp_reader.MessageReader(lambda _: next(data), max_message_bytes=1 << 16)
     stream.begin()
@@ -476,7 +477,7 @@ def test_small_entries_without_end_are_cut_off():
         wire.read_request(stream)
 
 
-def test_a_snapshot_of_an_impossible_size_is_refused():
+def test_invalid_snapshot_request_is_rejected():
     for size in (2**60 + 1, LARGEST):
         with pytest.raises(tcp_reader.MalformedError, match="invalid snapshot size"):
             msgpack_requests.size_of_snapshot({b"Size": size})
@@ -486,7 +487,7 @@ def test_a_snapshot_of_an_impossible_size_is_refused():
         msgpack_requests.decode_install_snapshot({b"SnapshotVersion": 1, b"Configuration": b"\xc1"})
 
 
-def test_damaged_messages_raise_nothing_but_transport_errors():
+def test_corrupt_messages_raise_only_transport_errors():
     rng = random.Random(7)
     goldens = [data for name, data in GOLDEN.items() if name.endswith("_request")]
     for _ in range(3000):
@@ -500,14 +501,14 @@ def test_damaged_messages_raise_nothing_but_transport_errors():
 
 
 class _InPython(msgpack.fallback.Unpacker):
-    """msgpack without its C part, as it was before 1.2.4."""
+    """The pure-Python msgpack unpacker as it behaved before 1.2.4."""
 
     def read_bytes(self, n):
         return bytearray(super().read_bytes(n))
 
 
 @pytest.mark.parametrize("step", [1, 7, 1 << 20])
-def test_entries_and_snapshots_arrive_where_msgpack_has_no_c_part(monkeypatch, step):
+def test_entries_and_snapshots_decode_with_pure_python_msgpack(monkeypatch, step):
     monkeypatch.setattr(msgpack, "Unpacker", _InPython)
     logs = [Log(300 + n, 2, data=b"command %d" % n, appended_at=APPENDED_AT) for n in range(40)]
     batch = AppendEntriesRequest(LEADER, 2, 299, 2, logs, 299)

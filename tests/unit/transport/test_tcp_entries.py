@@ -1,4 +1,4 @@
-"""Batches packed and read by what neighbours have in common, against the msgpack library's map for each entry."""
+"""Tests that the fast path for batches of similar entries matches plain msgpack encoding and decoding."""
 
 import msgpack
 import pytest
@@ -63,13 +63,13 @@ def by_the_library(request):
 
 
 @given(st.lists(ENTRIES, max_size=20), NUMBERS, st.sampled_from(["", "n1", "i" * 200]))
-def test_a_batch_is_packed_as_the_library_packs_it(entries, number, name):
+def test_batch_encoding_matches_msgpack(entries, number, name):
     request = AppendEntriesRequest(RpcHeader(name, name), number, number, number, entries, number)
 
     assert tcp_codec.encode_request(request) == by_the_library(request)
 
 
-def test_a_run_of_commands_is_packed_as_the_library_packs_it():
+def test_encoding_of_consecutive_commands_matches_msgpack():
     entries = [
         Log(first + number, 3, data=b"command" * (1 + number // 7), appended_at=number // 5)
         for first in FIRSTS
@@ -80,7 +80,7 @@ def test_a_run_of_commands_is_packed_as_the_library_packs_it():
     assert tcp_codec.encode_request(request) == by_the_library(request)
 
 
-def test_headers_are_those_of_the_library():
+def test_headers_match_msgpack():
     packer = msgpack.Packer(use_bin_type=False)
     for length in (0, 1, 15, 16, 31, 32, 255, 256, 65_535, 65_536, 1 << 20):
         assert raw_header(length) + bytes(length) == packer.pack(bytes(length))
@@ -88,11 +88,11 @@ def test_headers_are_those_of_the_library():
 
 
 FIRSTS = (250, 65_530, 1 << 20)
-"""Runs from here on have indexes of 8 and 16 bits, of 16 and 32, and of 32."""
+"""First indexes of runs whose indexes take 8 and 16 bits, 16 and 32 bits, and 32 bits."""
 
 
 def run_of(lengths, first=1 << 20, term=3, batch=5):
-    """Commands as a leader makes them: each instant is that of a batch."""
+    """Return commands as a leader creates them, with one timestamp per batch."""
     return [
         Log(first + number, term, data=bytes([number & 0xFF]) * length, appended_at=10**18 + number // batch)
         for number, length in enumerate(lengths)
@@ -109,7 +109,7 @@ def reader_of(data, step):
 
 
 def everything_in(data, step):
-    """What a server hears on a connection that brings ``data``, up to the error that ends it."""
+    """Return everything that a server decodes from ``data``, up to the first fatal error."""
     reader = reader_of(data, step)
     heard = []
     try:
@@ -145,7 +145,7 @@ STEPS = st.sampled_from([1, 7, 100, 4096, 1 << 20])
 
 
 @given(RUNS, STEPS)
-def test_a_batch_packed_by_the_library_is_read_as_it_was(entries, step):
+def test_batch_encoded_by_msgpack_is_decoded(entries, step):
     data = by_the_library(append(entries))
     step = max(step, len(data) // 5000)
 
@@ -157,8 +157,8 @@ def test_a_batch_packed_by_the_library_is_read_as_it_was(entries, step):
 
 @replaces_a_part
 @pytest.mark.parametrize("first", [256, 65_000, 1 << 20])
-def test_most_commands_of_a_batch_are_read_by_what_they_have_in_common(first, monkeypatch):
-    """Or else the tests here would prove nothing."""
+def test_most_commands_in_batch_use_fast_path(first, monkeypatch):
+    """Otherwise the other tests in this file would not exercise the fast path."""
     entries = run_of([16] * 3000, first)
     short_cuts = []
 
@@ -176,8 +176,8 @@ def test_most_commands_of_a_batch_are_read_by_what_they_have_in_common(first, mo
 @pytest.mark.parametrize(
     ("lengths", "first"), [([5] * 8, 1 << 20), ([16, 17, 40, 300] * 2, 1 << 20), ([5] * 8, 65_532)]
 )
-def test_no_damaged_byte_makes_the_short_way_read_what_the_long_one_does_not(lengths, first, monkeypatch):
-    """Each byte of a batch in turn; what follows on the connection is read, too."""
+def test_fast_and_slow_paths_agree_on_corrupt_input(lengths, first, monkeypatch):
+    """Corrupt each byte of a batch in turn, and also decode the next message on the connection."""
     data = tcp_codec.encode_request(append(run_of(lengths, first)))
     damaged = []
     for at in range(len(data)):
@@ -189,7 +189,7 @@ def test_no_damaged_byte_makes_the_short_way_read_what_the_long_one_does_not(len
     assert [everything_in(each, 1 << 20) for each in damaged] == short
 
 
-def test_a_number_that_should_have_been_positive_stays_an_error():
+def test_negative_term_is_rejected():
     data = tcp_codec.encode_request(append(run_of([16] * 9))).replace(b"\xa4Term\x03", b"\xa4Term\xff")
 
     assert everything_in(data, 1 << 20) == [("AppendEntries", len(data)), TransportError]
@@ -204,7 +204,7 @@ def commands_in(block, at_most=99):
 
 
 @pytest.mark.parametrize(("length", "first"), [(16, 1 << 20), (300, 1000), (70_000, 1 << 20)])
-def test_entries_of_which_the_end_is_missing_are_not_read_yet(length, first):
+def test_incomplete_entries_are_left_unread(length, first):
     entries = run_of([length] * 4, first)
     block = in_one_block(entries)
     whole = len(block) // 4
@@ -213,7 +213,7 @@ def test_entries_of_which_the_end_is_missing_are_not_read_yet(length, first):
         assert commands_in(block[:end]) == (entries[: end // whole], end // whole * whole)
 
 
-def test_no_more_is_read_than_the_message_has():
+def test_fast_path_stops_at_entry_count():
     block = in_one_block(run_of([16] * 9))
 
     for at_most in range(1, 9):
