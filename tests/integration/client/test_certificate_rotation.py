@@ -1,4 +1,4 @@
-"""Certificates change in their files while programs go on; and what becomes of those that a server refuses."""
+"""Tests for reloading a client's certificate files, and for certificates that a server rejects."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FILES = ("cert.pem", "key.pem", "ca.pem")
 
 @pytest.fixture
 def homes(tmp_path, monkeypatch):
-    """Certificates of two authorities, and a function that puts one of them into ``live``."""
+    """Certificates from two CAs, and a function that copies either set into ``live``."""
     monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.1)
     monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.1)
     for name in ("first", "second", "live"):
@@ -37,7 +37,7 @@ def homes(tmp_path, monkeypatch):
     return tmp_path, put
 
 
-def test_a_program_takes_its_new_certificates_from_their_files(homes):
+def test_client_reloads_rotated_certificate_files(homes):
     home, put = homes
     tls = Tls.from_files(*(home / "live" / file for file in FILES))
     with (
@@ -49,12 +49,12 @@ def test_a_program_takes_its_new_certificates_from_their_files(homes):
         with Client(server.clients, tls=Tls.from_files(*(home / "second" / file for file in FILES))) as other:
             eventually(lambda: other.get("count").exception() is None, "the server has the new ones")
         client._core.conversation._wire.interrupt()
-        client._core.conversation._wire._drop()  # as when the server starts again
+        client._core.conversation._wire._drop()  # force a reconnect, as a server restart would
         assert client.add("count").result() == 2
         assert client.get("count").result().value == b"2"
 
 
-def test_a_command_whose_certificate_is_refused_was_not_done(homes, capsys):
+def test_command_with_rejected_certificate_is_not_applied(homes, capsys):
     home, _ = homes
     tls, other = (Tls.from_files(*(home / name / file for file in FILES)) for name in ("first", "second"))
     with running(home, 1, tls=tls) as (server,):
@@ -77,7 +77,7 @@ def test_a_command_whose_certificate_is_refused_was_not_done(homes, capsys):
             client.put("x", b"1").result()
 
 
-def test_a_command_takes_certificates_as_windows_saves_them(homes):
+def test_cli_reads_certificates_in_windows_encodings(homes):
     home, _ = homes
     for encoding in ("utf-8-sig", "utf-16"):
         for file in FILES:
@@ -87,13 +87,13 @@ def test_a_command_takes_certificates_as_windows_saves_them(homes):
 
 
 def command_context(home, **other):
-    """What a command makes of the files in ``home``; ``other`` ones take their place."""
+    """Return the CLI's TLS context for the files in ``home``; ``other`` overrides individual files."""
     files = {"ca": home / "ca.pem", "certificate": home / "cert.pem", "key": home / "key.pem"} | other
     arguments = [word for name, file in files.items() if file for word in (f"--{name}", str(file))]
     return tls_contexts(make_parser().parse_args(["status", *arguments]))()
 
 
-def test_the_file_that_cannot_be_used_is_named(homes):
+def test_cli_error_names_the_unusable_certificate_file(homes):
     home, _ = homes
     first, second = home / "first", home / "second"
     (home / "note").write_text("not PEM")
@@ -108,7 +108,7 @@ def test_the_file_that_cannot_be_used_is_named(homes):
             command_context(first, **other)
 
 
-def test_a_command_that_runs_for_months_takes_its_new_certificates(homes, monkeypatch):
+def test_long_running_cli_command_reloads_certificates(homes, monkeypatch):
     monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.0)
     home, put = homes
     live = home / "live"

@@ -1,4 +1,4 @@
-"""What a program sees of the client: writes, reads and watches, with servers that run in this process."""
+"""Tests for the client's writes, reads and watches against servers that run in this process."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def store(servers):
         yield client
 
 
-def test_a_key_is_written_read_and_deleted(store):
+def test_put_get_and_delete_a_key(store):
     revision = store.put("config/colour", b"red").result()
     assert store.get("config/colour").result() == Entry("config/colour", b"red", revision)
     assert store.get("config/colour", max_age=0.5).result().value == b"red"
@@ -70,7 +70,7 @@ def test_a_key_is_written_read_and_deleted(store):
     assert store.get("config/colour").result() is None
 
 
-def test_a_write_with_an_expectation_says_what_it_found(store):
+def test_failed_compare_and_set_reports_the_current_revision(store):
     revision = store.put("e", b"1", expect=0).result()
     with pytest.raises(ConflictError) as refused:
         store.put("e", b"2", expect=0).result()
@@ -83,7 +83,7 @@ def test_a_write_with_an_expectation_says_what_it_found(store):
 
 
 @pytest.mark.parametrize("key", ODD_KEYS, ids=ascii)
-def test_any_text_is_a_key(store, key):
+def test_any_string_is_a_valid_key(store, key):
     value = bytes(range(256))
     store.put(key, value).result()
     assert store.get(key).result().value == value
@@ -91,20 +91,20 @@ def test_any_text_is_a_key(store, key):
     assert store.delete(key).result()
 
 
-def test_a_list_goes_on_where_a_page_ends(store):
+def test_list_continues_across_pages(store):
     value = b"x" * 600_000
     wait([store.put(f"page/{key}", value) for key in "abcde"])
     assert [entry.key[-1] for entry in store.list("page/").result()] == [*"abcde"]
     assert [entry.key[-1] for entry in store.list("page/", after="page/b", limit=2).result()] == [*"cd"]
 
 
-def test_commands_are_applied_in_the_order_of_issue(store):
+def test_commands_are_applied_in_submission_order(store):
     futures = [store.add("order") for _ in range(3000)]
     assert [future.result() for future in futures] == list(range(1, 3001))
     assert store.get("order").result().value == b"3000"
 
 
-def test_updates_of_many_threads_lose_nothing(servers):
+def test_concurrent_updates_are_not_lost(servers):
     def count():
         with Client(servers[1].clients, timeout=PATIENCE) as client:
             for _ in range(10):
@@ -121,7 +121,7 @@ def test_updates_of_many_threads_lose_nothing(servers):
         assert client.get("hits").result() is None
 
 
-def test_an_update_ends_with_what_the_function_raised(store):
+def test_update_propagates_errors_from_its_function(store):
     with pytest.raises(ZeroDivisionError):
         store.update("u", lambda old: 1 // 0).result()
     with pytest.raises(ConfigError, match="bytes"):
@@ -130,7 +130,7 @@ def test_an_update_ends_with_what_the_function_raised(store):
         store.update("u", lambda old: store.get("u").result().value).result()
 
 
-def test_a_coroutine_awaits_and_is_told_not_to_wait(store):
+def test_coroutine_can_await_but_must_not_block(store):
     async def main():
         revision = await store.put("async", b"1")
         with pytest.raises(WouldDeadlockError, match="await"):
@@ -158,7 +158,7 @@ def test_every_method_works_in_a_callback(store):
     assert results[1::2] == [b"1", b"12"]
 
 
-def test_a_watch_has_the_whole_state_and_then_each_change(store):
+def test_watch_delivers_full_snapshot_then_changes(store):
     store.write({"w/a": b"1", "w/b": b"\xff"}).result()
     table = {}
     with store.watch("w/") as watch:
@@ -177,9 +177,9 @@ def test_a_watch_has_the_whole_state_and_then_each_change(store):
     assert (again.is_whole, [*again.puts]) == (False, ["w/d"])
 
 
-def test_a_watch_that_fails_says_so_after_what_it_has(store):
+def test_failed_watch_raises_after_delivering_buffered_changes(store):
     watch = store.watch("fails")
-    waiting = watch._feed.next()  # as a coroutine whose wait was cancelled
+    waiting = watch._feed.next()  # like a coroutine whose await was canceled
     assert waiting.result(PATIENCE).is_whole
     watch._feed.fail(ConfigError("no more"))
     assert next(watch).is_whole
@@ -187,21 +187,21 @@ def test_a_watch_that_fails_says_so_after_what_it_has(store):
         next(watch)
 
 
-def test_a_watch_that_is_closed_ends(store):
+def test_closing_a_watch_stops_iteration(store):
     watch = store.watch("nothing/")
     assert next(watch).puts == {}
     watch.close()
     assert [*watch] == []
 
 
-def test_a_key_goes_with_its_client(servers, store):
+def test_ephemeral_key_is_deleted_when_its_client_closes(servers, store):
     with Client(servers[0].clients) as other:
         other.put("bound", b"1", bound=True).result()
         assert store.get("bound").result()
     assert store.get("bound").result() is None
 
 
-def test_a_key_goes_after_its_ttl(store):
+def test_key_expires_after_its_ttl(store):
     store.put("long", b"1", ttl=300 * 86_400).result()
     store.put("short", b"1", ttl=0.2).result()
     eventually(lambda: store.get("short").result() is None, "the key goes")
@@ -237,16 +237,16 @@ def test_a_key_goes_after_its_ttl(store):
         lambda store: store.apply(b"no command of the Store"),
     ],
 )
-def test_bad_input_is_refused_with_a_reason(store, call):
+def test_invalid_arguments_raise_config_error(store, call):
     with pytest.raises(ConfigError):
         call(store).result()
 
 
-def test_an_age_may_be_any_number():
+def test_max_age_accepts_integers_floats_and_huge_values():
     assert [checked_max_age(age) for age in (0, 1.5, 10**400)] == [0.0, 1.5, math.inf]
 
 
-def test_a_value_that_is_too_large_is_refused_and_the_next_one_is_not(store):
+def test_oversized_value_is_rejected_without_affecting_later_commands(store):
     largest = store.put("large", bytes(3_000_000))
     for size in (4_000_000, 1 << 30):
         with pytest.raises(CommandTooLargeError):
@@ -278,12 +278,12 @@ def test_a_value_that_is_too_large_is_refused_and_the_next_one_is_not(store):
     ],
     ids=str,
 )
-def test_settings_that_make_no_sense_are_refused(settings):
+def test_invalid_settings_are_rejected(settings):
     with pytest.raises(ConfigError):
         Client(**{"servers": "localhost:7100", **settings})
 
 
-def test_without_servers_every_call_ends_in_time_and_says_that_nothing_changed():
+def test_calls_time_out_as_not_applied_when_no_server_is_running():
     with Client([f"127.0.0.1:{port}" for port in free_ports(2)], timeout=0.3) as client:
         writes = [client.put("x", b"1"), client.add("y"), client.update("z", lambda old: b"")]
         with pytest.raises(NotAppliedError, match="refused"):
@@ -295,20 +295,20 @@ def test_without_servers_every_call_ends_in_time_and_says_that_nothing_changed()
                 read.result(PATIENCE)
 
 
-def test_a_server_that_never_answers_has_done_nothing_without_a_session():
+def test_write_is_not_applied_if_opening_the_session_times_out():
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
         Client(f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.5) as client,
     ):
         write, read = client.put("x", b"1"), client.get("x")
-        # Opening a session changes nothing that a caller asked for.
+        # Only the request to open a session was sent, so the write cannot have been applied.
         with pytest.raises(NotAppliedError, match="has not responded yet"):
             write.result(PATIENCE)
         with pytest.raises(ReadTimeoutError, match="has not responded yet"):
             read.result(PATIENCE)
 
 
-def test_a_closed_client_and_a_forked_one_say_so(servers):
+def test_calls_raise_after_close_and_in_a_forked_child(servers):
     client = Client(servers[0].clients)
     client.put("fork", b"1").result()
     hold, watch = client.lock("fork").acquire().result(), client.watch("fork")
@@ -339,7 +339,7 @@ def test_a_closed_client_and_a_forked_one_say_so(servers):
                     break
             client.close()
             watch.close()
-            connection.send(b"")  # fails if it was shut down, for our parent too
+            connection.send(b"")  # fails if the socket was shut down, which would also affect the parent
         except OSError:
             code = 3
         finally:
@@ -352,7 +352,7 @@ def test_a_closed_client_and_a_forked_one_say_so(servers):
         client.get("fork")
 
 
-def test_what_was_given_before_the_end_is_finished(servers, store):
+def test_close_waits_for_pending_commands(servers, store):
     with Client(servers[0].clients, timeout=PATIENCE) as client:
         for number in range(100):
             client.put(f"end/{number}", b"")
@@ -360,7 +360,7 @@ def test_what_was_given_before_the_end_is_finished(servers, store):
     assert len(store.list("end/").result()) == 101
 
 
-def test_a_failure_that_nobody_looks_at_is_logged(store, caplog):
+def test_unretrieved_failure_is_logged(store, caplog):
     with caplog.at_level(logging.WARNING, "pyraft"):
         store.put("e", b"", expect=12345678)
         store.put("seen", b"", expect=12345678).exception()
@@ -370,7 +370,7 @@ def test_a_failure_that_nobody_looks_at_is_logged(store, caplog):
     assert "ConflictError" in caplog.text
 
 
-def test_with_certificates_and_tokens(tmp_path):
+def test_client_authenticates_with_tls_and_bearer_token(tmp_path):
     rights = Rights([("app", "write", hashlib.sha256(b"secret").hexdigest())])
     tls = make_tls(tmp_path, "ours")
     with running(tmp_path, size=1, tls=tls, rights=rights) as (server,):
@@ -401,8 +401,8 @@ def take_a_lock(client):
         take_a_lock,
     ],
 )
-def test_a_client_that_is_forgotten_ends_whatever_it_was_used_for(servers, use):
-    """A cluster has room for ten thousand, and would keep each of them for as long as the program runs."""
+def test_garbage_collected_client_closes_its_session(servers, use):
+    """A cluster allows 10,000 sessions, and a leaked client would keep its session until the process exits."""
     client = Client(servers[0].clients, timeout=PATIENCE)
     core = client._core
     client.put("forgotten", b"1", bound=True).result()
@@ -412,7 +412,7 @@ def test_a_client_that_is_forgotten_ends_whatever_it_was_used_for(servers, use):
     eventually(lambda: core.is_closed and not core.conversation.session, "its session is ended")
 
 
-def test_what_a_forgotten_client_has_made_goes_on(servers):
+def test_locks_and_watches_keep_an_unreferenced_client_alive(servers):
     clients = [Client(servers[0].clients, timeout=PATIENCE) for _ in range(4)]
     cores = [client._core for client in clients]
     lock, watch = clients[0].lock("kept"), clients[1].watch("kept")
@@ -430,7 +430,7 @@ def test_what_a_forgotten_client_has_made_goes_on(servers):
     eventually(lambda: all(core.is_closed for core in cores), "they are not needed any more")
 
 
-def test_a_client_that_is_forgotten_or_closed_in_a_callback_ends(servers):
+def test_client_closes_when_garbage_collected_or_closed_in_a_callback(servers):
     forgotten = Client(servers[0].clients, timeout=PATIENCE)
     core = forgotten._core
     forgotten.put("forgotten", b"1").result()

@@ -1,4 +1,4 @@
-"""Where a client goes when a server falls silent, and where it does not go."""
+"""Tests for how a client chooses another server when the current one stops responding."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ EVENT = {
 }
 
 
-def test_a_watch_that_falls_silent_goes_on_at_another_member(monkeypatch):
+def test_silent_watch_fails_over_to_another_member(monkeypatch):
     monkeypatch.setattr(events, "_SILENCE", 0.3)
     silent = Mock(lambda *request: None)
     speaking = Mock(lambda *request: (200, b"id: 7\ndata: " + json.dumps(EVENT).encode() + b"\n"))
     with silent.running() as one, speaking.running() as two, Client([one, two], follow=False) as client:
-        for _ in range(4):  # it begins at either
+        for _ in range(4):  # the client starts at a random server
             with client.watch() as watch:
                 assert [*next(watch).puts] == ["x"]
 
 
 @pytest.mark.parametrize("follow", [True, False])
-def test_behind_a_balancer_no_inner_address_is_asked(follow):
+def test_client_contacts_members_behind_load_balancer_only_with_follow(follow):
     def refuse_after_one(method, path, body):
         if path == "/v1/members":
             return 200, json.dumps({"members": [{"clients": inner_place}]}).encode()
@@ -66,8 +66,8 @@ def test_behind_a_balancer_no_inner_address_is_asked(follow):
         assert bool(inner.heard) == follow
 
 
-def test_a_leader_that_cannot_be_reached_from_here_is_tried_less_and_less():
-    """Behind a firewall each attempt takes seconds, and members go on naming it."""
+def test_client_backs_off_from_an_unreachable_leader():
+    """Behind a firewall each attempt takes seconds, and the members keep reporting the same leader."""
     now = [0.0]
     runtime = ClientRuntime()
     runtime.now = lambda: now[0]
@@ -88,12 +88,12 @@ def test_a_leader_that_cannot_be_reached_from_here_is_tried_less_and_less():
 
     assert count_attempts(600.0) < 20
     now[0] += 60.0
-    servers.see(inner)  # it can be reached after all
+    servers.see(inner)  # the leader becomes reachable
     servers.avoid(inner)
     assert count_attempts(10.0) == 1
 
 
-def test_pauses_grow_to_a_second_and_differ():
+def test_backoff_grows_to_one_second_with_jitter():
     pace = Pace(random.Random(1))
     pauses = [pace.pause() for _ in range(12)]
     assert pauses[0] == 0.0
@@ -104,8 +104,8 @@ def test_pauses_grow_to_a_second_and_differ():
     assert pace.pause() == 0.0
 
 
-def test_a_copy_that_a_watch_keeps_is_the_store_in_the_end_however_little_is_remembered(tmp_path):
-    """What falls out of the ring comes back as the whole state."""
+def test_watch_converges_to_the_store_despite_a_small_history(tmp_path):
+    """When changes have been evicted from the history buffer, the watch receives a full snapshot instead."""
     with (
         running(tmp_path, size=1, fsm=Store(recent_bytes=300)) as (server,),
         Client(server.clients, timeout=PATIENCE) as client,
@@ -128,8 +128,8 @@ def test_a_copy_that_a_watch_keeps_is_the_store_in_the_end_however_little_is_rem
         assert [table[key] for key in sorted(table)] == client.list("w/").result()
 
 
-def test_a_watch_that_is_behind_hears_that_nothing_is_left(tmp_path):
-    """The whole state is told although it is empty: nobody may keep what was deleted."""
+def test_lagging_watch_receives_an_empty_full_snapshot(tmp_path):
+    """The server must send the snapshot even if it is empty, or the client would keep deleted keys."""
     with (
         running(tmp_path, size=1, fsm=Store(recent_bytes=300)) as (server,),
         Client(server.clients, timeout=PATIENCE) as client,
@@ -138,7 +138,7 @@ def test_a_watch_that_is_behind_hears_that_nothing_is_left(tmp_path):
         with client.watch("w/") as watch:
             assert [*next(watch).puts] == ["w/x"]
         client.delete("w/x")
-        client.put("other", bytes(300)).result()  # the deletion falls out of the ring
+        client.put("other", bytes(300)).result()  # evicts the deletion from the history buffer
         with client.watch("w/", after=watch.cursor) as again:
             changes = again._feed.next().result(PATIENCE)
         assert (changes.is_whole, changes.puts) == (True, {})

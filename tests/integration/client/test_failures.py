@@ -1,4 +1,4 @@
-"""Servers that die, answer nothing or refuse, while a client writes."""
+"""Tests for client writes while servers crash, hang or reject requests."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.support.clusters import PATIENCE, eventually
 
 
 def leader_of(client, processes):
-    """The process that leads, as the client hears of it."""
+    """Return the server process that the client considers the leader."""
     eventually(lambda: client._core.servers.leader, "the client knows the leader")
     port = client._core.servers.leader.port
     return next(process for process in processes if process.clients.endswith(f":{port}"))
 
 
-def test_nothing_is_lost_doubled_or_unknown_when_the_leader_is_killed(servers):  # noqa: F811
+def test_writes_are_applied_exactly_once_when_the_leader_is_killed(servers):  # noqa: F811
     with Client([servers[0].clients], timeout=PATIENCE) as client:
         before = [client.add("count") for _ in range(200)]
         assert before[-1].result() == 200
@@ -42,12 +42,15 @@ def test_nothing_is_lost_doubled_or_unknown_when_the_leader_is_killed(servers): 
                 futures[-1].result()
                 leader.kill()
         assert [future.result() for future in futures[::2]] == list(range(201, 801))
-        assert len({future.result() for future in futures[1::2]}) == 600  # a repeated one would be a conflict
+        assert len({future.result() for future in futures[1::2]}) == 600  # a duplicate would cause a conflict
         assert len(client.list("key/").result()) == 600
 
 
 class Mock:
-    """A server that answers as a test wants: ``answer(method, path, body)`` gives status and body, or None for none."""
+    """A scripted HTTP server.
+
+    ``answer(method, path, body)`` returns the status and body of the response, or None to never respond.
+    """
 
     def __init__(self, answer):
         self.answer, self.heard, self.is_over = answer, [], threading.Event()
@@ -62,7 +65,7 @@ class Mock:
             def do_POST(self):
                 body = self.rfile.read(int(self.headers.get("content-length", 0)))
                 order = unpack(body) if body else None
-                has_commands = order is not None and order[3]  # else it is a sign of life
+                has_commands = order is not None and order[3]  # a request without commands is a keepalive
                 request = self.command, self.path.partition("?")[0], order if has_commands else None
                 if self.command != "GET":
                     mock.heard.append(request)
@@ -90,13 +93,13 @@ class Mock:
 
 
 def opened(method, path, body):
-    """A session, and nothing else."""
+    """Respond to requests that open or close a session, and to no others."""
     if (method, path) == ("POST", "/v1/sessions"):
         return 200, pack([1, 17, 1 << 20])
     return (204, b"") if method == "DELETE" else None
 
 
-def test_a_command_without_an_answer_has_an_unknown_outcome_and_is_not_sent_again():
+def test_timed_out_command_has_unknown_outcome_and_is_not_resent():
     def answer(method, path, body):
         if body is None or len(commands_sent(mock)) == 1:
             return opened(method, path, body)
@@ -114,18 +117,18 @@ def test_a_command_without_an_answer_has_an_unknown_outcome_and_is_not_sent_agai
     assert not any(b"first" in command for command in then[3])
 
 
-def test_who_does_not_hear_whether_he_has_a_lock_may_ask_again():
-    """What he may get after all is given back."""
+def test_timed_out_acquire_is_reported_as_safe_to_retry():
+    """The client releases a grant that arrives after the timeout."""
     with Mock(opened).running() as place, Client(place, timeout=0.3, follow=False) as client:
         for wait in (client.lock("x").acquire, client.queue("x").take, lambda: client.lock("x").acquire(9)):
             text = str(wait().exception(PATIENCE))
-            while "nothing was changed" in text:  # the one before is still on its way
+            while "nothing was changed" in text:  # the previous request is still in flight
                 text = str(wait().exception(PATIENCE))
             assert "safe to retry" in text
             assert "Read the state" not in text
 
 
-def test_no_session_is_opened_before_an_earlier_one_is_over():
+def test_new_session_is_not_opened_until_the_previous_one_is_closed():
     def answer(method, path, body):
         deletes = [one for one in mock.heard if one[0] == "DELETE"]
         if method == "DELETE":
@@ -153,7 +156,7 @@ def test_no_session_is_opened_before_an_earlier_one_is_over():
         (524, b"<html>a timeout occurred</html>"),
     ],
 )
-def test_what_a_proxy_says_of_a_server_that_died_is_no_refusal(told):
+def test_proxy_error_response_means_unknown_outcome(told):
     def answer(method, path, body):
         return told if body else opened(method, path, body)
 
@@ -166,14 +169,14 @@ def test_what_a_proxy_says_of_a_server_that_died_is_no_refusal(told):
             client.put("second", b"2").result(PATIENCE)
     for _, number, _, (first, *_), _ in commands_sent(mock):
         assert number == 1
-        assert b"second" not in first  # it would get the answer of the other one
+        assert b"second" not in first  # it would receive the first command's result
 
 
 def commands_sent(mock):
     return [body for _, _, body in mock.heard if body is not None]
 
 
-def test_a_refused_command_was_not_applied():
+def test_rejected_command_is_reported_as_not_applied():
     def answer(method, path, body):
         return (503, b'{"error": "busy"}') if body else opened(method, path, body)
 
@@ -181,7 +184,7 @@ def test_a_refused_command_was_not_applied():
         Mock(answer).running() as place,
         Client(place, timeout=0.3) as client,
     ):
-        # One that is on its way just when its time ends is unknown.
+        # A command that is in flight when its timeout expires has an unknown outcome, so try several times.
         errors = (client.put("x", b"1").exception(PATIENCE) for _ in range(20))
         refused = next(error for error in errors if isinstance(error, NotAppliedError))
         assert "busy" in str(refused)
@@ -191,7 +194,7 @@ def test_a_refused_command_was_not_applied():
     ("status", "error"),
     [(401, ConfigError), (404, ConfigError), (507, StateFullError), (410, SessionEndedError)],
 )
-def test_what_no_server_will_ever_do_ends_at_once(status, error):
+def test_non_retryable_status_fails_immediately(status, error):
     def answer(method, path, body):
         return (status, b"{}") if status == 507 or body else opened(method, path, body)
 
@@ -199,7 +202,7 @@ def test_what_no_server_will_ever_do_ends_at_once(status, error):
         client.put("x", b"1").result(PATIENCE)
 
 
-def test_a_command_that_the_servers_refuse_takes_no_other_with_it():
+def test_rejected_command_does_not_fail_the_rest_of_its_batch():
     def answer(method, path, body):
         if body is None:
             return opened(method, path, body)
@@ -213,10 +216,10 @@ def test_a_command_that_the_servers_refuse_takes_no_other_with_it():
         assert futures[0].result() == 1
         with pytest.raises(ConfigError, match="it is bad"):
             futures[1].result()
-        assert futures[2].result() == 2  # numbers have no gaps
+        assert futures[2].result() == 2  # sequence numbers have no gaps
 
 
-def test_after_the_end_of_a_session_comes_another_one():
+def test_client_opens_a_new_session_after_the_previous_one_ends():
     def answer(method, path, body):
         if body is None:
             return opened(method, path, body)
@@ -231,7 +234,7 @@ def test_after_the_end_of_a_session_comes_another_one():
         assert client.put("y", b"1").result() == 7
 
 
-def test_an_answer_that_is_no_answer_of_pyraft_ends_in_time():
+def test_calls_time_out_when_responses_are_not_in_pyraft_format():
     with Mock(lambda *request: (200, b"<html>")).running() as place, Client(place, timeout=0.3) as client:
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises((NotAppliedError, TimeoutError), match=r"not in pyraft's format|not applied"):

@@ -1,4 +1,4 @@
-"""Locks and queue items of real clients while a backup is restored."""
+"""Tests for the locks and queue items that clients hold while a backup is restored."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_acknowledging_an_earlier_job_does_not_consume_a_new_item(server, restor
             assert later.queue("mails").take(timeout=0).result(PATIENCE).item == b"to bob"
 
 
-def test_a_waiter_from_the_backup_is_told_that_its_session_ended(server):
+def test_waiter_from_the_backup_gets_session_ended_error(server):
     with Client(server.clients, ttl=2) as worker:
         waiting = worker.queue("mails").take()
         eventually(lambda: server.fsm.fsm.waiting("mails"), "the worker waits")
@@ -75,7 +75,7 @@ def test_a_waiter_from_the_backup_is_told_that_its_session_ended(server):
         assert worker.queue("mails").take().result(PATIENCE).item == b"to ann"
 
 
-def test_pyraft_lock_has_stopped_its_program_before_the_lock_is_granted_again(server):
+def test_pyraft_lock_stops_its_child_before_the_lock_is_granted_again(server):
     backup = backup_of(server)
     program = "import os, time; print(os.getpid(), flush=True); time.sleep(600)"
     with (

@@ -1,4 +1,4 @@
-"""``Server.client()``: a client without a socket to the server in its process."""
+"""Tests for ``Server.client()``, which reaches a server in the same process without a socket."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Accounts(Replicated):
         return sum(account.decode() in self.balance for account in accounts.split())
 
 
-def test_methods_of_a_class_are_called_over_the_cluster(tmp_path):
+def test_client_calls_methods_of_a_replicated_class(tmp_path):
     with running(tmp_path, size=1, fsm=Accounts()) as (server,):
         bank = server.client(timeout=60)
         assert bank.call(Accounts.deposit, "ann", 5).result() == 5
@@ -57,7 +57,7 @@ def test_methods_of_a_class_are_called_over_the_cluster(tmp_path):
         with pytest.raises(CommandFailedError, match="nothing to deposit") as failed:
             bank.call(Accounts.deposit, "ann", 0).result()
         assert failed.value.kind == "ValueError"
-        large = b"ann " * 150_000  # together they are more than a request may have
+        large = b"ann " * 150_000  # 12 of these exceed the request size limit
         assert {one.result() for one in [bank.call(Accounts.known, large) for _ in range(12)]} == {150_000}
     with pytest.raises(NotAppliedError, match="closed"):
         bank.call(Accounts.total)
@@ -74,7 +74,7 @@ class Files(Replicated):
 
 
 class Echo(FSM):
-    """Takes any bytes, and would take the commands of a Store for its own."""
+    """A state machine that accepts any bytes, and so would misinterpret key-value store commands."""
 
     def apply(self, log):
         return log.data
@@ -86,7 +86,7 @@ class Echo(FSM):
         pass
 
 
-def test_a_state_machine_of_ones_own_gets_no_commands_of_a_store(tmp_path):
+def test_custom_state_machine_does_not_receive_store_commands(tmp_path):
     with running(tmp_path, size=1, fsm=Echo()) as (server,), Client(server.clients) as client:
         for call in (
             lambda: client.put("key", b""),
@@ -98,7 +98,7 @@ def test_a_state_machine_of_ones_own_gets_no_commands_of_a_store(tmp_path):
         assert client.apply(b"mine").result() == b"mine"
 
 
-def test_everything_works_without_a_socket(tmp_path):
+def test_reads_writes_watches_and_locks_work_without_a_socket(tmp_path):
     with running(tmp_path, size=3) as servers:
         eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
         follower = next(server for server in servers if server.raft.leader_id != server.raft.status().id)
@@ -126,8 +126,8 @@ def use_all(client):
 
 
 @pytest.mark.parametrize("use", [use_all, lambda client: client.get("key").result(), lambda client: None])
-def test_it_leaves_no_file_open(tmp_path, use):
-    """A program that makes one for each request would soon have none left."""
+def test_in_process_client_leaks_no_file_descriptors(tmp_path, use):
+    """An application that creates a client per request would otherwise run out of file descriptors."""
 
     def count():
         return len(os.listdir("/dev/fd"))
@@ -140,13 +140,13 @@ def test_it_leaves_no_file_open(tmp_path, use):
             for _ in range(30):
                 with server.client() as client:
                     use(client)
-            # The server itself may still be opening a few files when it leads already.
+            # The server itself may still open a few files after it has become the leader.
             eventually(lambda: count() < before + 15, "their files are closed")
         finally:
             gc.enable()
 
 
-def test_it_takes_the_settings_of_a_client(tmp_path):
+def test_in_process_client_accepts_client_settings(tmp_path):
     with running(tmp_path, size=1) as (server,):
         with server.client(ttl=3.0) as client:
             client.put("key", b"").result()
@@ -155,7 +155,7 @@ def test_it_takes_the_settings_of_a_client(tmp_path):
             server.client(ttl=0)
 
 
-def test_its_calls_end_in_its_timeout_where_nobody_leads(tmp_path):
+def test_in_process_call_times_out_without_a_leader(tmp_path):
     own, absent = (f"127.0.0.1:{port}" for port in free_ports(2))
     place = {"address": own, "clients": "127.0.0.1:0", "bootstrap": {"n1": own, "n2": absent}}
     with (
@@ -163,10 +163,10 @@ def test_its_calls_end_in_its_timeout_where_nobody_leads(tmp_path):
         server.client(timeout=0.2) as client,
         pytest.raises(NotAppliedError),
     ):
-        client.put("key", b"").result(5)  # less than the timeout of other clients
+        client.put("key", b"").result(5)  # shorter than the default client timeout
 
 
-def test_an_answer_with_bytes_in_it_is_told_as_json(tmp_path):
+def test_result_containing_bytes_is_encoded_as_json(tmp_path):
     with running(tmp_path, size=1, fsm=Files()) as (server,):
         answer = ask(server, "POST", "/v1/apply", encode_call(Files.keep, "a", b"text"))
         assert (answer.status, answer.json) == (200, {"a": "text"})
@@ -174,7 +174,7 @@ def test_an_answer_with_bytes_in_it_is_told_as_json(tmp_path):
         assert (answer.status, answer.json) == (200, {"a": "text", "b": {"base64": "/w=="}})
 
 
-def test_a_server_that_does_not_run_has_no_client(tmp_path):
+def test_server_client_raises_before_the_server_is_started(tmp_path):
     server = Server(tmp_path, id="n1", address=f"127.0.0.1:{free_ports(1)[0]}", clients="127.0.0.1:0")
     try:
         with pytest.raises(NotStartedError):
@@ -183,7 +183,7 @@ def test_a_server_that_does_not_run_has_no_client(tmp_path):
         server.stop()
 
 
-def test_in_a_coroutine(tmp_path):
+def test_in_process_client_works_in_a_coroutine(tmp_path):
     async def main(server):
         async with server.client() as client:
             assert await client.put("a", b"1")

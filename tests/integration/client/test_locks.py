@@ -1,4 +1,4 @@
-"""Locks, semaphores, elections and queues: one holder, whatever becomes of clients and servers."""
+"""Tests that locks, semaphores, elections and queues stay exclusive when clients or servers fail."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def servers(tmp_path_factory):
 
 @pytest.fixture
 def clients(servers):
-    """Two, at different members."""
+    """Two clients that are connected to different members."""
     with (
         Client(servers[0].clients, timeout=PATIENCE, follow=False) as one,
         Client(servers[1].clients, timeout=PATIENCE, follow=False) as two,
@@ -44,17 +44,17 @@ def clients(servers):
 
 
 def is_idle(servers, name):
-    """Nobody has it, and nobody waits."""
+    """Return whether ``name`` has neither holders nor waiters."""
     store = servers[0].fsm.fsm
     return not store.holders(name) and not store.waiting(name)
 
 
 def end_session(servers, client):
-    """As an operator may, or the keeper after silence."""
+    """End the client's session on the server, as an operator or session expiry would."""
     assert ask(servers[0], "DELETE", f"/v1/sessions/{client._core.conversation.session}").status == 204
 
 
-def test_one_has_it_and_the_next_one_gets_it(servers, clients):
+def test_released_lock_is_granted_to_the_next_waiter(servers, clients):
     one, two = clients
     with one.lock("a", note=b"one") as first:
         first.check()
@@ -73,8 +73,8 @@ def test_one_has_it_and_the_next_one_gets_it(servers, clients):
     eventually(lambda: is_idle(servers, "a"), "it is free")
 
 
-def test_who_has_too_many_commands_waiting_can_give_back_all_the_same(clients, monkeypatch):
-    """A program that fails because of them leaves its lock just then."""
+def test_release_succeeds_at_the_pending_command_limit(clients, monkeypatch):
+    """An application that fails because of the limit exits its ``with`` block at exactly that moment."""
     monkeypatch.setattr("pyraft.client.outbox._MOST_WAITING", 3)
     one, two = clients
     hold = one.lock("full").acquire().result()
@@ -92,7 +92,7 @@ def test_who_has_too_many_commands_waiting_can_give_back_all_the_same(clients, m
     two.lock("full").acquire(timeout=PATIENCE).result().release().result()
 
 
-def test_a_body_never_runs_without_the_lock(clients):
+def test_with_block_never_runs_without_the_lock(clients):
     one, two = clients
     with one.lock("b"):
         for timeout in (0, 0.05):
@@ -130,7 +130,7 @@ def test_a_semaphore_has_slots_and_a_hold_can_be_released_on_another_thread(serv
     eventually(lambda: is_idle(servers, "slots"), "it is free")
 
 
-def test_the_end_of_a_session_is_told_to_who_has_and_to_who_waits(servers, clients):
+def test_holder_and_waiter_are_notified_when_their_session_ends(servers, clients):
     one = clients[0]
     lock = one.lock("ended")
     with pytest.raises(LockLostError), lock as hold:
@@ -142,12 +142,12 @@ def test_the_end_of_a_session_is_told_to_who_has_and_to_who_waits(servers, clien
             hold.check()
     with pytest.raises(SessionEndedError):
         waiting.result(PATIENCE)
-    with lock:  # with a new session
+    with lock:  # opens a new session
         pass
 
 
-def test_who_leaves_a_lock_is_told_if_he_lost_it_without_hearing_of_it(servers, clients):
-    """An operator may end a session, or restore a backup that knows nothing of it."""
+def test_leaving_with_block_raises_if_the_lock_was_lost_unnoticed(servers, clients):
+    """An operator may end the session, or restore a backup that does not contain it."""
     one, _ = clients
     with pytest.raises(LockLostError), one.lock("unheard"):
         end_session(servers, one)
@@ -159,18 +159,18 @@ def test_who_leaves_a_lock_is_told_if_he_lost_it_without_hearing_of_it(servers, 
 
     asyncio.run(main())
     with one.lock("unheard") as hold:
-        hold.release().result()  # that is no loss
+        hold.release().result()  # an explicit release does not count as a loss
 
 
-def test_it_is_lost_before_another_one_has_it(servers, clients):
-    """The holder's servers do not answer any more: its own clock ends it."""
+def test_holder_detects_loss_before_another_client_acquires_the_lock(servers, clients):
+    """The holder gets no more responses, so it must expire the lock by its own clock."""
     lost_at, taken_at = [], []
     with Client(servers[0].clients, ttl=1.0, follow=False) as one:
         hold = one.lock("silent").acquire().result()
         hold.when_lost(lambda: lost_at.append(time.monotonic()))
         waiting = clients[1].lock("silent").acquire()
         waiting.add_done_callback(lambda done: taken_at.append(time.monotonic()))
-        one._core.conversation._wire.ask = never  # as if every packet was dropped
+        one._core.conversation._wire.ask = never  # drop every request
         second = waiting.result(PATIENCE)
         eventually(lambda: taken_at, "the time is noted")
         assert lost_at[0] < taken_at[0]
@@ -178,7 +178,7 @@ def test_it_is_lost_before_another_one_has_it(servers, clients):
         assert hold.token < second.token
 
 
-def test_it_is_lost_when_a_state_is_restored_that_does_not_know_of_it(tmp_path):
+def test_lock_is_lost_when_an_earlier_backup_is_restored(tmp_path):
     with (
         running(tmp_path, size=1) as (server,),
         Client(server.clients, ttl=1) as one,
@@ -199,7 +199,7 @@ def never(place, question, seconds):
     raise TransportError("nothing came")
 
 
-def test_a_body_of_a_coroutine_is_cancelled_when_the_lock_is_lost(servers, clients):
+def test_async_with_block_is_canceled_when_the_lock_is_lost(servers, clients):
     one, _ = clients
 
     async def main():
@@ -217,7 +217,7 @@ def test_a_body_of_a_coroutine_is_cancelled_when_the_lock_is_lost(servers, clien
     assert asyncio.run(main()) == 0
 
 
-def test_who_gives_up_leaves_the_line(servers, clients):
+def test_canceled_acquire_leaves_the_wait_queue(servers, clients):
     one, two = clients
 
     async def give_up(seconds):
@@ -229,13 +229,13 @@ def test_who_gives_up_leaves_the_line(servers, clients):
             with pytest.raises(TimeoutError):
                 asyncio.run(give_up(seconds))
         eventually(lambda: not servers[0].fsm.fsm.waiting("given up"), "nobody stands in line")
-    two.lock("given up").acquire()  # nobody takes it
+    two.lock("given up").acquire()  # the future is discarded
     gc.collect()
     eventually(lambda: is_idle(servers, "given up"), "nobody has it")
 
 
-def test_what_nobody_takes_any_more_waits_for_no_garbage_collector(servers, clients):
-    """In a program that does nothing but wait, that one may never come."""
+def test_abandoned_grant_is_released_without_the_garbage_collector(servers, clients):
+    """The garbage collector may never run in an idle application."""
     one, two = clients
     jobs = one.queue("untaken")
     gc.disable()
@@ -257,7 +257,7 @@ def test_what_nobody_takes_any_more_waits_for_no_garbage_collector(servers, clie
 
 
 @pytest.mark.parametrize("name", ["a/b", "'quotes\"", "line\nend", "замок 🔒"], ids=ascii)
-def test_any_text_is_a_name(servers, clients, name):
+def test_any_string_is_a_valid_lock_name(servers, clients, name):
     with clients[0].lock(name), pytest.raises(LockTimeoutError), clients[1].lock(name, timeout=0):
         pass
     eventually(lambda: is_idle(servers, name), "it is free")
@@ -278,12 +278,12 @@ def test_any_text_is_a_name(servers, clients, name):
         lambda client: client.queue("x").put("text"),
     ],
 )
-def test_bad_input_is_refused(clients, call):
+def test_invalid_lock_and_queue_arguments_are_rejected(clients, call):
     with pytest.raises(ConfigError):
         call(clients[0])
 
 
-def test_each_job_is_done_once(servers, clients):
+def test_each_job_is_processed_once(servers, clients):
     jobs = clients[0].queue("jobs")
     for number in range(10):
         jobs.put(b"%d" % number)
@@ -300,7 +300,7 @@ def test_each_job_is_done_once(servers, clients):
     eventually(lambda: is_idle(servers, "jobs"), "it is free")
 
 
-def test_a_job_that_is_done_stays_done_when_the_client_is_closed_at_once(servers):
+def test_ack_and_release_complete_when_the_client_closes_immediately(servers):
     with Client(servers[0].clients) as client:
         jobs = client.queue("last")
         jobs.put(b"once").result()
@@ -312,7 +312,7 @@ def test_a_job_that_is_done_stays_done_when_the_client_is_closed_at_once(servers
         assert client.queue("last").take(timeout=0).result() is None
 
 
-def test_a_job_that_failed_goes_back_to_its_place(servers, clients):
+def test_failed_job_is_requeued_at_its_original_position(servers, clients):
     one, two = clients
     jobs = one.queue("fails")
     assert jobs.put(b"first").result() < jobs.put(b"second").result()
@@ -320,7 +320,7 @@ def test_a_job_that_failed_goes_back_to_its_place(servers, clients):
         1 / 0  # noqa: B018
     job = two.queue("fails").take().result()
     assert (job.item, job.attempt) == (b"first", 2)
-    end_session(servers, two)  # as if that process had died
+    end_session(servers, two)  # as if the worker had crashed
     again = jobs.take().result()
     assert (again.item, again.attempt) == (b"first", 3)
     assert again.token > job.token
@@ -345,7 +345,7 @@ def test_requeued_item_keeps_its_position_under_both_names(clients, requeue, rem
         assert (again.item, again.attempt) == (b"first", 2)
 
 
-def test_items_as_large_as_a_command_may_be_are_handed_out(servers, clients):
+def test_queue_delivers_items_near_the_command_size_limit(servers, clients):
     jobs, item = clients[0].queue("large"), bytes(2_500_000)
     jobs.put(item).result()
     for attempt in (1, 2):

@@ -1,4 +1,4 @@
-"""A dict that several programs share."""
+"""Tests for ``Client.mapping()``, a dict that several processes share."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def clients(server):
         yield one, two
 
 
-def test_it_is_a_dict_that_others_see(clients):
+def test_mapping_behaves_like_a_dict_shared_between_clients(clients):
     ours, theirs = (client.mapping("settings/") for client in clients)
     assert len(theirs) == 0
     ours["colour"] = {"name": "red", "é": [1, 2.5, None]}
@@ -48,7 +48,7 @@ def test_it_is_a_dict_that_others_see(clients):
     assert clients[1].list("settings/").result() == []
 
 
-def test_what_this_program_wrote_is_there_at_once(clients):
+def test_mapping_reads_its_own_writes(clients):
     table = clients[0].mapping("fast/")
     for number in range(30):
         table["n"] = number
@@ -58,8 +58,8 @@ def test_what_this_program_wrote_is_there_at_once(clients):
             assert "n" not in table
 
 
-def test_a_key_that_another_program_deleted_at_once_does_not_come_back(clients):
-    """Who wrote it may stand still before he notes that, while the copy hears of both."""
+def test_key_deleted_by_another_client_right_after_a_write_stays_deleted(clients):
+    """The writer may be paused before it updates the local copy, while the watch delivers both changes."""
     table, write = clients[0].mapping("late/"), clients[0].write
 
     class Late:
@@ -77,7 +77,7 @@ def test_a_key_that_another_program_deleted_at_once_does_not_come_back(clients):
     assert dict(table) == {"next": 1}
 
 
-def test_it_follows_when_an_older_state_is_restored(server, clients):
+def test_mapping_follows_a_restore_of_an_older_backup(server, clients):
     ours, theirs = (client.mapping("restored/") for client in clients)
     ours.update(colour="red", gone=1)
     backup = io.BytesIO()
@@ -88,17 +88,17 @@ def test_it_follows_when_an_older_state_is_restored(server, clients):
 
     backup.seek(0)
     server.raft.restore(backup).result(PATIENCE)
-    with Client(server.clients) as client:  # the sessions of the others are over
+    with Client(server.clients) as client:  # the restore ended the other clients' sessions
         client.put("restored/new", b"2").result()
     for table in (ours, theirs):
         eventually(lambda table=table: dict(table) == {"colour": "red", "gone": 1, "new": 2}, "it follows")
 
 
-def test_what_is_popped_is_what_the_cluster_has(clients):
+def test_pop_returns_the_value_in_the_cluster_not_the_stale_copy(clients):
     ours, theirs = (client.mapping("popped/") for client in clients)
     ours.update(changed=1, taken=1)
     eventually(lambda: len(theirs) == 2, "the others see it")
-    theirs._copy.stop()  # it is behind from here on
+    theirs._copy.stop()  # the local copy is stale from now on
     assert ours.pop("taken") == 1
     ours["changed"] = 2
     assert theirs.pop("taken", "gone") == "gone"
@@ -108,15 +108,15 @@ def test_what_is_popped_is_what_the_cluster_has(clients):
             take()
 
 
-def test_any_item_is_found_in_the_cluster_by_a_copy_that_lacks_it(clients):
+def test_popitem_finds_an_item_that_the_local_copy_lacks(clients):
     ours, theirs = (client.mapping("any/") for client in clients)
     assert len(theirs) == 0
-    theirs._copy.stop()  # it is behind from here on
+    theirs._copy.stop()  # the local copy is stale from now on
     ours["new"] = 1
     assert theirs.popitem() == ("new", 1)
 
 
-def test_items_are_of_one_moment_though_keys_go_meanwhile(clients):
+def test_iteration_uses_a_snapshot_while_keys_are_deleted(clients):
     table = clients[0].mapping("moment/")
     table.update(a=1, b=2)
     for view, expected in ((table.items(), [("a", 1), ("b", 2)]), (table.values(), [1, 2])):
@@ -131,12 +131,12 @@ def test_items_are_of_one_moment_though_keys_go_meanwhile(clients):
 
 
 @pytest.mark.parametrize("codec", [json, "utf-8"])
-def test_a_codec_that_is_none_is_refused_at_once(clients, codec):
+def test_invalid_codec_is_rejected_immediately(clients, codec):
     with pytest.raises(ConfigError, match="encode and decode"):
         clients[0].mapping("codec/", codec)
 
 
-def test_what_cannot_be_written_changes_nothing(clients):
+def test_invalid_write_leaves_the_mapping_unchanged(clients):
     table = clients[0].mapping("bad/")
     with pytest.raises(TypeError):
         table.update(good=1, bad=object())

@@ -1,4 +1,4 @@
-"""A member that hears nothing of its cluster goes on answering: nobody may wait there for what it never learns."""
+"""Tests that clients do not wait forever at a member that still responds but is cut off from its cluster."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support.http_clusters import ask, running
 from tests.support.ports import free_ports
 
 
-def test_a_watch_does_not_begin_with_the_past(tmp_path):
-    """A member that was away lacks what was acknowledged meanwhile, until it has heard of the others."""
+def test_watch_does_not_start_with_stale_state(tmp_path):
+    """A restarted member lacks the writes acknowledged during its downtime until it reaches its peers."""
     members = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
 
     def start(id):
@@ -41,7 +41,7 @@ def test_a_watch_does_not_begin_with_the_past(tmp_path):
         changes = watch._feed.next()
         eventually(lambda: alone._app.gateway.requests.watchers, "it is asked")
         answer = ask(alone, "POST", "/v1/read", pack([1, inf, 0, [["get", "x"]]]))
-        assert (answer.status, answer.headers["pyraft-leader"]) == (200, None)  # of the past, too
+        assert (answer.status, answer.headers["pyraft-leader"]) == (200, None)  # a stale read is still served
         with start("n2"):
             assert changes.result(PATIENCE).puts["settings/colour"].value == b"new"
 
@@ -55,7 +55,7 @@ def servers(tmp_path, monkeypatch):
 
 
 def listener_at(servers, role):
-    """A client that listens at the leader or at a follower, with what removes that one from the cluster."""
+    """Return a client connected to the leader or a follower, and a function that removes that member."""
     leader = next(one for one in servers if one.raft.leader_id == one.raft.status().id)
     chosen = leader if role == "leader" else next(one for one in servers if one is not leader)
     others = [one.clients for one in servers if one is not chosen]
@@ -65,7 +65,7 @@ def listener_at(servers, role):
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_who_listens_at_a_member_that_is_removed_hears_the_rest_elsewhere(servers, role):
+def test_watch_and_lock_waiter_fail_over_from_a_removed_member(servers, role):
     client, remove = listener_at(servers, role)
     with client, Client([server.clients for server in servers], timeout=PATIENCE) as other:
         hold = other.lock("x").acquire().result()

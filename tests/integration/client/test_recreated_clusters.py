@@ -1,4 +1,4 @@
-"""Programs go on while their cluster is set up anew at the same addresses, where it gives out the same ids again."""
+"""Tests for clients that outlive a cluster that is recreated at the same addresses and reuses the same ids."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from tests.support.ports import free_ports
 
 @pytest.fixture
 def start(tmp_path):
-    """Start the only server of a cluster, at the same addresses each time; ``is_hidden``: clients do not find it."""
+    """A function that creates a single-server cluster, at the same addresses each time.
+
+    With ``is_hidden``, the server uses a client port that existing clients do not know.
+    """
     port, public, hidden = (f"127.0.0.1:{port}" for port in free_ports(3))
 
     def start(is_hidden=False):
@@ -32,7 +35,7 @@ def start(tmp_path):
     return start
 
 
-def test_a_program_does_not_take_anothers_session_for_its_own(start, tmp_path):
+def test_old_client_does_not_use_a_new_session_with_the_same_id(start, tmp_path):
     with start() as server:
         for number in range(10):
             ask(server, "PUT", f"/v1/keys/old/{number}", b"")
@@ -56,7 +59,7 @@ def test_a_program_does_not_take_anothers_session_for_its_own(start, tmp_path):
         assert keys == ["count", "first", "new/0", "new/1", "new/2", "old/0", "old/1", "old/2"]
 
 
-def test_a_program_that_ends_takes_nobody_elses_lock_with_it(start, tmp_path):
+def test_closing_an_old_client_does_not_release_a_new_clients_lock(start, tmp_path):
     with start() as server:
         for number in range(10):
             ask(server, "PUT", f"/v1/keys/old/{number}", b"")
@@ -73,8 +76,8 @@ def test_a_program_that_ends_takes_nobody_elses_lock_with_it(start, tmp_path):
             assert [holder.token for holder in new.lock("report").holders().result()] == [hold.token]
 
 
-def test_who_gives_back_an_old_lock_does_not_give_back_a_new_one(start, tmp_path):
-    """Tickets are log indexes, too, and both are of one client and one name."""
+def test_releasing_an_old_hold_does_not_release_a_new_one(start, tmp_path):
+    """Tickets are log indexes too, so both holds have the same ticket, client and lock name."""
     with start() as server:
         client = Client(server.clients, ttl=1.0, timeout=PATIENCE)
         for number in range(10):
@@ -97,14 +100,14 @@ def fill(server, name, count):
 
 
 def begin_anew(start, tmp_path):
-    """A cluster that comes past the indexes of the old one before anybody who followed that finds it."""
+    """Recreate the cluster and advance it past the old log indexes before any old client can reach it."""
     shutil.rmtree(tmp_path / "n1")
     with start(is_hidden=True) as server:
         fill(server, "new", 30)
 
 
 def follow_old_keys(start):
-    """A client, and its mapping of ten keys of the cluster that is gone soon."""
+    """Return a client and its mapping of ten keys in the cluster that is about to be recreated."""
     with start() as server:
         client = Client(server.clients, timeout=PATIENCE)
         fill(server, "old", 10)
@@ -120,14 +123,16 @@ def assert_follows_the_new(start, client, table):
         assert set(table) == {"last", *(f"new/{number}" for number in range(30))}
 
 
-def test_a_mapping_forgets_the_keys_of_a_cluster_that_is_gone(start, tmp_path):
+def test_mapping_drops_the_keys_of_the_old_cluster(start, tmp_path):
     client, table = follow_old_keys(start)
     begin_anew(start, tmp_path)
     assert_follows_the_new(start, client, table)
 
 
-def test_a_mapping_forgets_what_it_wrote_and_deleted_in_a_cluster_that_is_gone(start, tmp_path):
-    """Also what servers had not told it yet, and what has a greater index than the new cluster."""
+def test_mapping_drops_its_local_writes_and_deletes_from_the_old_cluster(start, tmp_path):
+    """This includes changes that the watch has not confirmed and that have a higher index than the new
+    cluster.
+    """
     client, table = follow_old_keys(start)
     table._copy.put({"k/lost": b"1"}, 1000)
     table._copy.deleted("k/new/0", 1000)
@@ -135,7 +140,7 @@ def test_a_mapping_forgets_what_it_wrote_and_deleted_in_a_cluster_that_is_gone(s
     assert_follows_the_new(start, client, table)
 
 
-def test_a_watch_says_that_all_is_new(start, tmp_path):
+def test_watch_receives_a_full_snapshot_of_the_new_cluster(start, tmp_path):
     with start() as server:
         client = Client(server.clients, timeout=PATIENCE)
         fill(server, "old", 10)
@@ -149,7 +154,7 @@ def test_a_watch_says_that_all_is_new(start, tmp_path):
             assert set(changes.puts) == {f"k/new/{number}" for number in range(30)}
 
 
-def test_a_watch_goes_on_when_its_server_has_started_again(start):
+def test_watch_resumes_after_a_server_restart(start):
     with start() as server:
         client = Client(server.clients, timeout=PATIENCE)
         fill(server, "old", 10)
@@ -166,8 +171,8 @@ def test_a_watch_goes_on_when_its_server_has_started_again(start):
         assert keys == {"k/new/0", "k/new/1", "k/new/2"}
 
 
-def test_a_watch_hears_of_the_state_of_another_cluster_that_has_as_many_commands(tmp_path):
-    """Their indexes are the same, and mean something else."""
+def test_watch_resets_after_restoring_a_foreign_backup_at_the_same_index(tmp_path):
+    """The two clusters have the same indexes, but different commands at those indexes."""
     with running(tmp_path / "ours", 1) as (ours,), running(tmp_path / "theirs", 1) as (theirs,):
         for server in (ours, theirs):
             ask(server, "PUT", "/v1/keys/x", server.clients.encode())

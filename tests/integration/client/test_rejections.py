@@ -1,4 +1,4 @@
-"""Members that do not let a client in, while others do: tokens, rights and versions change on one after the other."""
+"""Tests for a client that only some members reject, as during a rolling change of tokens or versions."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def rights_for(right, *tokens):
     return Rights([(token, right, hashlib.sha256(token.encode()).hexdigest()) for token in tokens])
 
 
-def test_one_member_with_the_new_token_is_enough(tmp_path):
-    """The first one knows an old token only, the second one lets the new one read."""
+def test_one_member_that_accepts_the_new_token_is_enough(tmp_path):
+    """n1 knows only the old token, and n2 grants the new token only read access."""
     rights = {
         "n1": rights_for("write", "old"),
         "n2": rights_for("read", "new"),
@@ -33,7 +33,8 @@ def test_one_member_with_the_new_token_is_enough(tmp_path):
         places = [server.clients for server in servers]
         with ExitStack() as stack:
             clients = [stack.enter_context(Client(places, timeout=PATIENCE, token="new")) for _ in range(6)]
-            counts = [client.add("count") for client in clients for _ in range(20)]  # they begin anywhere
+            # Each client starts at a random server.
+            counts = [client.add("count") for client in clients for _ in range(20)]
             assert sorted(future.result() for future in counts) == [*range(1, 121)]
             for client in clients:
                 assert client.get("count").result().value == b"120"
@@ -54,20 +55,20 @@ def answer_all(method, path, body):
 
 
 @pytest.mark.parametrize("status", CLOSED)
-def test_a_command_goes_on_where_it_is_let_in_and_is_sent_there_once(status):
+def test_rejected_command_is_sent_once_to_a_member_that_accepts_it(status):
     def refuse_commands(method, path, body):
         return (status, b"{}") if body else opened(method, path, body)
 
     closed, open_ = Mock(refuse_commands), Mock(answer_all)
     with closed.running() as one, open_.running() as two:
-        for _ in range(4):  # it begins at either
+        for _ in range(4):  # the client starts at a random server
             with Client([one, two], follow=False, timeout=PATIENCE) as client:
                 assert client.put("x", b"1").result() == 7
     assert len(commands_sent(open_)) == 4
 
 
 @pytest.mark.parametrize("status", CLOSED)
-def test_behind_a_balancer_the_next_connection_may_be_let_in(status):
+def test_client_retries_a_rejection_behind_a_load_balancer(status):
     def answer(method, path, body):
         return (status, b"{}") if len(balancer.heard) in (1, 3) else answer_all(method, path, body)
 
@@ -76,7 +77,7 @@ def test_behind_a_balancer_the_next_connection_may_be_let_in(status):
         assert client.put("x", b"1").result() == 7
 
 
-def test_who_is_refused_while_another_member_is_away_hears_of_both():
+def test_timeout_error_includes_the_rejection_while_a_member_is_down():
     nobody = f"127.0.0.1:{free_ports(1)[0]}"
     refusing = Mock(lambda *request: (401, b'{"error": "a stranger"}'))
     with refusing.running() as place, Client([place, nobody], timeout=0.5) as client:
@@ -85,7 +86,7 @@ def test_who_is_refused_while_another_member_is_away_hears_of_both():
                 future.result(PATIENCE)
 
 
-def test_a_refusal_stands_once_the_others_stay_away(monkeypatch):
+def test_rejection_becomes_final_if_the_other_members_stay_unreachable(monkeypatch):
     monkeypatch.setattr("pyraft.client.http.retry._HOPE_SECONDS", 0.2)
     nobody = f"127.0.0.1:{free_ports(1)[0]}"
     refusing = Mock(lambda *request: (401, b'{"error": "a stranger"}'))
@@ -97,8 +98,8 @@ def test_a_refusal_stands_once_the_others_stay_away(monkeypatch):
                 future.result(PATIENCE)
 
 
-def test_a_lock_is_given_back_once_the_servers_let_us_in_again(tmp_path):
-    """As when a token was missing in a new file for a moment: its session lives on, and others wait for the lock."""
+def test_rejected_release_is_retried_once_the_token_is_valid_again(tmp_path):
+    """If a token is briefly missing from the token file, the session survives and would keep the lock."""
     rights = Rights([("ann", "write", hashlib.sha256(b"ann").hexdigest())])
     others = Rights([("bob", "write", hashlib.sha256(b"bob").hexdigest())])
     with running(tmp_path, size=1, rights=rights) as (server,):

@@ -1,4 +1,4 @@
-"""Programs go on while every server of their cluster gives way to another one."""
+"""Tests that clients keep working while every server of their cluster is replaced."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.ports import free_ports
 
 
 def replace(stack, root, old, number, programs):
-    """A server with another address joins, and once ``programs`` have heard of it ``old`` leaves and stops."""
+    """Add a server at a new address, wait until ``clients`` know it, then remove and stop ``old``."""
     id = f"m{number}"
     server = Server(
         root / id,
@@ -37,8 +37,8 @@ def replace(stack, root, old, number, programs):
     return server
 
 
-def test_a_lock_a_watch_and_a_queue_outlive_all_servers_that_they_began_with(tmp_path, monkeypatch):
-    """However fast the servers are replaced: nobody waits for the time to look for new ones."""
+def test_lock_watch_and_queue_survive_the_replacement_of_all_servers(tmp_path, monkeypatch):
+    """Clients must discover new servers without waiting for the periodic member refresh."""
     monkeypatch.setattr(known, "_LOOK_SECONDS", 3600.0)
     monkeypatch.setattr(watching, "_SIGN_SECONDS", 0.5)
     with ExitStack() as stack:

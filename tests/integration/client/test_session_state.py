@@ -1,4 +1,4 @@
-"""What a client believes of its session, its loans and its commands, whatever a server says and when."""
+"""Tests for the client's view of its session, grants and commands under unusual responses and timing."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def lends(ticket, token):
     return 200, pack([1, ticket, [pack([0, [ticket, token, b"", 1]])]])
 
 
-def test_a_session_is_ours_for_less_than_its_ttl_from_when_the_question_was_sent():
+def test_lock_expires_locally_before_the_ttl_counted_from_the_request():
     heard_at = []
 
     def answer(method, path, body):
@@ -58,8 +58,8 @@ def test_a_session_is_ours_for_less_than_its_ttl_from_when_the_question_was_sent
         assert now + hold.left <= heard_at[0] + 0.95 * TTL
 
 
-def test_news_of_an_earlier_ticket_give_nobody_anything():
-    """A member that is behind still tells of what was given back."""
+def test_notification_for_an_earlier_ticket_is_ignored():
+    """A lagging member may still report a grant that has been released."""
     told = []
 
     def answer(method, path, body):
@@ -74,8 +74,8 @@ def test_news_of_an_earlier_ticket_give_nobody_anything():
     assert told[:4] == [5, 5, 5, 9]
 
 
-def test_what_was_lent_to_a_session_is_lost_with_it_also_while_we_hear_of_it():
-    """The news come on a thread of their own, and a process may stand still between any two lines."""
+def test_grant_that_arrives_as_the_session_ends_is_lost():
+    """Notifications arrive on their own thread, which can be paused between any two statements."""
     mock = Mock(lambda method, path, body: lends(9, 0) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
         loans, conversation = client._loans, client._core.conversation
@@ -83,7 +83,7 @@ def test_what_was_lent_to_a_session_is_lost_with_it_also_while_we_hear_of_it():
         eventually(lambda: loans._line, "it stands in line")
 
         class Lock:
-            """Once it is free, the session ends, and there is another one."""
+            """A lock that, when released, ends the session and simulates the start of a new one."""
 
             def __enter__(self):
                 lock.__enter__()
@@ -102,7 +102,7 @@ def test_what_was_lent_to_a_session_is_lost_with_it_also_while_we_hear_of_it():
             pass
 
 
-def test_who_waits_in_line_gets_his_turn_though_the_server_that_gives_him_news_is_frozen():
+def test_waiter_gets_the_lock_although_its_notification_stream_hangs():
     def answer(method, path, body):
         if path.endswith("/news"):
             return None
@@ -119,8 +119,8 @@ def test_who_waits_in_line_gets_his_turn_though_the_server_that_gives_him_news_i
         assert asked[0][3] == [9]
 
 
-def test_a_lock_that_came_too_late_to_be_sure_of_is_waited_for_no_longer_than_wanted():
-    """As on a machine that was asleep meanwhile, and wakes up where it reaches nobody."""
+def test_acquire_times_out_if_the_grant_arrives_too_late_to_be_trusted():
+    """This happens when a machine is suspended during the request and resumes without network access."""
 
     def answer(method, path, body):
         if body:
@@ -135,8 +135,8 @@ def test_a_lock_that_came_too_late_to_be_sure_of_is_waited_for_no_longer_than_wa
             client.lock("x").acquire(timeout=0.1).result(PATIENCE)
 
 
-def test_a_lock_that_comes_while_its_caller_gives_up_is_given_back():
-    """As a coroutine that is cancelled between two lines of the thread that brings it."""
+def test_lock_granted_while_the_caller_cancels_is_released():
+    """The coroutine is canceled between two statements of the thread that delivers the grant."""
     mock = Mock(lambda method, path, body: lends(9, 9) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=10 * PATIENCE, follow=False) as client:
         loans, is_coming, has_given_up = client._loans, threading.Event(), threading.Event()
@@ -170,8 +170,10 @@ def test_a_lock_that_comes_while_its_caller_gives_up_is_given_back():
 
 
 @pytest.mark.parametrize("comes", [False, True])
-def test_who_waits_again_after_he_gave_up_is_told_so(comes):
-    """He left the line, or what came just then was given back: nothing would ever come, or it would not be his."""
+def test_awaiting_a_canceled_take_again_raises(comes):
+    """The request left the wait queue or its grant was released, so waiting would hang or yield an invalid
+    job.
+    """
     may_come = threading.Event()
 
     def answer(method, path, body):
@@ -189,7 +191,7 @@ def test_who_waits_again_after_he_gave_up_is_told_so(comes):
         await asyncio.sleep(0)
         if comes:
             may_come.set()
-            eventually(taking.done, "it comes")  # the loop stands still: nobody takes it
+            eventually(taking.done, "it comes")  # blocks the event loop, so the task cannot receive the job
         waiting.cancel()
         await asyncio.wait([waiting])
         assert waiting.cancelled()
@@ -201,8 +203,8 @@ def test_who_waits_again_after_he_gave_up_is_told_so(comes):
         asyncio.run(main())
 
 
-def test_who_waits_for_the_loss_of_a_lock_hears_of_it_soon_after_his_machine_woke_up():
-    """Alarms stand still while it sleeps, and no server can be reached yet."""
+def test_lock_loss_is_reported_soon_after_resuming_from_suspend():
+    """Timers do not advance during suspend, and no server is reachable yet."""
     wire = Deaf()
     with Client.over(lambda: wire, ClientRuntime(), ttl=10 * PATIENCE) as client:
         hold = client.lock("x").acquire().result(PATIENCE)
@@ -211,8 +213,8 @@ def test_who_waits_for_the_loss_of_a_lock_hears_of_it_soon_after_his_machine_wok
         hold.lost.result(PATIENCE)
 
 
-def test_a_mapping_is_there_in_time_though_the_first_server_stands_still(monkeypatch):
-    """Its system takes connections for it."""
+def test_mapping_loads_although_the_first_server_is_frozen(monkeypatch):
+    """The frozen server's kernel still accepts connections."""
     monkeypatch.setattr("pyraft.client.http.transport._BEGIN_SECONDS", 0.2)
     told = b'data: {"index": 7, "whole": true, "puts": [], "deletes": [], "more": false}\n\n'
     frozen, well = Mock(lambda *_: None), Mock(lambda *_: (200, told))
@@ -221,7 +223,7 @@ def test_a_mapping_is_there_in_time_though_the_first_server_stands_still(monkeyp
         assert len(client.mapping("settings/")) == 0
 
 
-def test_a_mapping_that_no_server_goes_on_with_says_why():
+def test_mapping_raises_the_error_that_ended_its_watch():
     def answer(method, path, body):
         told.append(path)
         if len(told) > 1:
@@ -237,7 +239,7 @@ def test_a_mapping_that_no_server_goes_on_with_says_why():
             len(table)
 
 
-def test_a_watch_goes_on_after_an_event_that_makes_no_sense():
+def test_watch_continues_after_a_malformed_event():
     told = []
 
     def answer(method, path, body):
@@ -252,7 +254,7 @@ def test_a_watch_goes_on_after_an_event_that_makes_no_sense():
         assert watch._feed.next().result(PATIENCE).puts["colour"].value == b"red"
 
 
-def test_what_begins_just_when_the_client_is_closed_ends_with_it(monkeypatch):
+def test_call_that_races_with_close_does_not_hang(monkeypatch):
     for call in (lambda client: client.watch()._feed.next(), lambda client: client.get("x")):
         client = Client.over(Down, ClientRuntime(), timeout=PATIENCE * 2)
         core, check = client._core, client._core.check
@@ -269,8 +271,8 @@ def test_what_begins_just_when_the_client_is_closed_ends_with_it(monkeypatch):
         core.join(0)
 
 
-def test_a_first_command_that_comes_when_all_is_over_is_refused():
-    """Its thread had looked whether the client was closed, and stood still then."""
+def test_first_command_submitted_after_shutdown_is_rejected():
+    """The calling thread is paused after it has checked that the client is open."""
     client = Client.over(Down, ClientRuntime(), timeout=0.5)
     core, outbox = client._core, client._core.conversation._outbox
     put = outbox.put
@@ -284,8 +286,8 @@ def test_a_first_command_that_comes_when_all_is_over_is_refused():
     assert isinstance(error, NotAppliedError) and "closed" in str(error)
 
 
-def test_a_callback_is_called_also_if_its_future_is_done_after_the_end():
-    """As when a server stops, and waits no longer for the clients in its process."""
+def test_callback_runs_if_its_future_completes_after_shutdown():
+    """This happens when a stopping server no longer waits for its in-process clients."""
     client, called = Client.over(Down, ClientRuntime(), timeout=PATIENCE), []
     future = client._core.promise("something")
     future.add_done_callback(called.append)
@@ -295,7 +297,7 @@ def test_a_callback_is_called_also_if_its_future_is_done_after_the_end():
     eventually(lambda: called == [future], "it is called")
 
 
-def test_a_client_is_closed_while_other_threads_go_on_using_it():
+def test_client_closes_while_other_threads_are_using_it():
     client, switch = Client.over(Down, ClientRuntime()), sys.getswitchinterval()
     core, is_over, kept = client._core, threading.Event(), deque(maxlen=50)
 
@@ -317,7 +319,7 @@ def test_a_client_is_closed_while_other_threads_go_on_using_it():
         client.close()
 
 
-def test_the_end_of_a_client_waits_for_no_call_that_it_refused(monkeypatch):
+def test_close_does_not_wait_for_rejected_calls(monkeypatch):
     monkeypatch.setattr("pyraft.client.reads._MOST_WAITING", 3)
     client = Client.over(Down, ClientRuntime(), timeout=10 * PATIENCE)
     reads = [client.get("x") for _ in range(3)]
@@ -333,8 +335,8 @@ def test_the_end_of_a_client_waits_for_no_call_that_it_refused(monkeypatch):
     client.leave(0)
 
 
-def test_reads_end_with_a_client_that_waits_for_them_no_longer():
-    """As when a server stops.  They would be asked again and again, for as long as the process lives."""
+def test_pending_reads_fail_when_the_client_stops_waiting_for_them():
+    """This happens when a server stops. The reads would otherwise be retried until the process exits."""
     client = Client.over(Down, ClientRuntime(), timeout=10 * PATIENCE)
     reads = [client.get("x") for _ in range(3)]
     tasks = [reader._task for reader in client._core._readers.values()]
@@ -346,7 +348,7 @@ def test_reads_end_with_a_client_that_waits_for_them_no_longer():
     assert tasks and all(task.join(PATIENCE) for task in tasks)
 
 
-def test_the_end_of_a_client_waits_only_once_for_functions_that_do_not_return():
+def test_close_waits_only_one_timeout_for_blocked_update_functions():
     is_over = threading.Event()
     client = Client.over(NoKeys, ClientRuntime(), timeout=0.5)
     updates = [client.update("x", lambda old: is_over.wait() and old) for _ in range(100)]
@@ -357,7 +359,7 @@ def test_the_end_of_a_client_waits_only_once_for_functions_that_do_not_return():
         is_over.set()
 
 
-def test_a_client_goes_on_where_there_is_no_thread_to_be_had_for_its_questions(caplog):
+def test_client_survives_failure_to_start_a_reader_thread(caplog):
     def refuse(*_):
         raise RuntimeError("can't start new thread")
 
@@ -371,7 +373,7 @@ def test_a_client_goes_on_where_there_is_no_thread_to_be_had_for_its_questions(c
     assert "can't start new thread" in caplog.text
 
 
-def test_who_waits_in_line_gives_up_in_time_where_there_is_no_thread_to_be_had_for_news(monkeypatch):
+def test_acquire_times_out_if_the_notification_thread_cannot_start(monkeypatch):
     def refuse(_):
         raise RuntimeError("can't start new thread")
 
@@ -382,7 +384,7 @@ def test_who_waits_in_line_gives_up_in_time_where_there_is_no_thread_to_be_had_f
         client.lock("x").acquire(timeout=0.1).result(PATIENCE)
 
 
-def test_a_client_goes_on_where_there_is_no_thread_to_be_had_for_callbacks(caplog):
+def test_client_survives_failure_to_start_the_callback_thread(caplog):
     def refuse():
         raise RuntimeError("can't start new thread")
 
@@ -401,8 +403,8 @@ def test_a_client_goes_on_where_there_is_no_thread_to_be_had_for_callbacks(caplo
     assert "can't start new thread" in caplog.text
 
 
-def test_nobody_believes_in_a_lock_while_another_thread_is_about_to_say_that_it_is_lost():
-    """That one may stand still between two lines, for as long as it takes others to get the lock."""
+def test_check_fails_while_another_thread_is_reporting_the_loss():
+    """That thread can be paused between two statements for long enough that another client gets the lock."""
     mock = Mock(lambda method, path, body: lends(9, 9) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
         hold = client.lock("x").acquire().result(PATIENCE)
@@ -413,8 +415,8 @@ def test_nobody_believes_in_a_lock_while_another_thread_is_about_to_say_that_it_
         assert hold.is_lost
 
 
-def test_all_locks_are_lost_with_their_session_whatever_a_program_does_when_one_is(caplog):
-    """Else the next session would vouch for those of this one."""
+def test_all_locks_are_lost_with_their_session_even_if_a_callback_raises(caplog):
+    """Otherwise the next session would make the remaining locks appear valid."""
 
     def answer(method, path, body):
         if body is None:
@@ -440,7 +442,7 @@ def test_all_locks_are_lost_with_their_session_whatever_a_program_does_when_one_
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_what_no_server_takes_gets_no_number():
+def test_oversized_command_does_not_consume_a_sequence_number():
     mock = Mock(lambda method, path, body: lends(9, 9) if body else opened(method, path, body))
     with mock.running() as place, Client(place, follow=False) as client:
         with pytest.raises(CommandTooLargeError):
@@ -451,7 +453,7 @@ def test_what_no_server_takes_gets_no_number():
 
 
 class Down(Wire):
-    """Nobody listens anywhere."""
+    """A transport on which every connection is refused."""
 
     def __init__(self):
         self.patience = {}
@@ -471,7 +473,7 @@ class Down(Wire):
 
 
 class Deaf(Down):
-    """Answers commands, and then nothing."""
+    """A transport that responds to commands but fails requests to close the session."""
 
     def ask(self, place, question, seconds):
         if question.method == "DELETE":
@@ -484,29 +486,29 @@ class Deaf(Down):
         return Reply(200, {}, pack(answer))
 
 
-def test_who_leaves_waits_no_longer_for_a_server_that_stands_still_than_it_is_worth():
-    """Its session dies of silence, however long that may take."""
+def test_close_waits_only_briefly_for_an_unresponsive_server():
+    """The session expires on its own eventually, however long its TTL is."""
     wire = Deaf()
     with Client.over(lambda: wire, ClientRuntime(), ttl=600.0) as client:
         client.put("x", b"1").result(PATIENCE)
     assert max(wire.patience["/v1/sessions/17"]) < 2.0
-    assert len(wire.patience["/v1/sessions/17"]) < 20  # with pauses in between
+    assert len(wire.patience["/v1/sessions/17"]) < 20  # the attempts back off
 
 
-def test_servers_that_are_down_make_nobody_wait_longer_for_the_next_one():
-    """That one may have stopped answering, and the session must not die of it."""
+def test_refused_connections_do_not_increase_the_attempt_timeout():
+    """The next server may hang, and a longer timeout could let the session expire."""
     wire = Down()
     with Client.over(lambda: wire, ClientRuntime(), timeout=0.5) as client:
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises((NotAppliedError, TimeoutError)):
                 future.result(PATIENCE)
     for seconds in wire.patience.values():
-        assert 4 < len(seconds) < 20  # with pauses in between
+        assert 4 < len(seconds) < 20  # the attempts back off
         assert {*seconds} == {seconds[0]}
 
 
 class NoKeys(Down):
-    """Reads are answered."""
+    """A transport that responds only to reads, and finds no keys."""
 
     def ask(self, place, question, seconds):
         if question.target.startswith("/v1/read"):
@@ -515,7 +517,7 @@ class NoKeys(Down):
 
 
 class Silent(Down):
-    """Nobody answers at first."""
+    """A transport on which the first seven requests to each path time out."""
 
     def ask(self, place, question, seconds):
         path = question.target.partition("?")[0]
@@ -528,14 +530,14 @@ class Silent(Down):
         return Reply(200, {}, pack([1, 5, [pack([0, None])]]))
 
 
-def test_one_that_is_silent_leaves_time_for_the_others(monkeypatch):
-    """However long the trouble was: in the session's life, and before the end of a read."""
-    monkeypatch.setattr(retry, "_SLOW_SECONDS", 0.0)  # as if each had used up its time
+def test_attempt_timeout_leaves_time_to_try_other_servers(monkeypatch):
+    """However many attempts fail, the timeout stays within a fraction of the session TTL or the read timeout."""
+    monkeypatch.setattr(retry, "_SLOW_SECONDS", 0.0)  # treat every failure as a timeout
     wire = Silent()
     with Client.over(lambda: wire, ClientRuntime(), timeout=9.0, ttl=TTL) as client:
         client.get("x").result()
         client.put("x", b"1").result()
-    assert max(wire.patience["/v1/sessions"]) > TTL  # there is none yet that could end
+    assert max(wire.patience["/v1/sessions"]) > TTL  # no session exists yet that could expire
     assert max(wire.patience["/v1/sessions/17"]) == TTL / 2 + 0.5
     assert 3.0 < max(wire.patience["/v1/read"]) <= 3.5
 
@@ -546,8 +548,8 @@ class Accounts(Replicated):
         return 0
 
 
-def test_a_query_has_time_to_be_answered():
-    """A program's own code does that.  Who gives up too early has it done again and again, and never hears of it."""
+def test_query_gets_a_long_attempt_timeout():
+    """A query runs application code. With a short timeout, a slow query would be rerun and never return."""
     wire = Down()
     client = Client.over(lambda: wire, ClientRuntime(), timeout=60.0)
     client.call(Accounts.total)

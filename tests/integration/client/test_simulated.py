@@ -1,4 +1,4 @@
-"""The client behind the simulator's faults: servers crash, answers get lost, requests come twice and late."""
+"""Tests for the client under simulated faults: crashes, lost responses, and duplicated or delayed requests."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ STATUS = [
 
 
 class SimWire(Wire):
-    """Hands requests to gateways, each on a thread of that server's process."""
+    """A transport that passes each request to a gateway, on a thread of that server's simulated process."""
 
     def __init__(self, cluster, gateways, cuts, runtime):
         self.cluster, self.gateways, self.cuts, self.runtime = cluster, gateways, cuts, runtime
@@ -64,18 +64,18 @@ class SimWire(Wire):
 
         spawn = partial(self.cluster.scheduler.spawn, f"user-{server.id}", group=server.group)
         luck = self.rng.random()
-        if luck > 0.05:  # else it gets lost on the way
+        if luck > 0.05:  # otherwise the request is lost
             spawn(run=work)
-        if luck > 0.9 and question.method == "POST":  # it comes twice
+        if luck > 0.9 and question.method == "POST":  # the request is duplicated
             spawn(run=partial(work, self.rng.random() * 3))
-        if luck > 0.95:  # the answer gets lost on the way
+        if luck > 0.95:  # the response is lost
             over = self.runtime.signal()
         if not over.wait(seconds):
             raise TransportError("no answer came")
         return found[0]
 
     def is_cut_off(self):
-        """Each client is, now and then, for longer than its ttl."""
+        """Return whether the client is partitioned, which happens periodically for longer than its TTL."""
         return self.cuts and (self.cluster.now + self.cuts) % 7 < 3.5
 
     def gateway(self, server):
@@ -102,7 +102,7 @@ class SimWire(Wire):
 
 
 def answer(gateway, question):
-    """As the routes of the server do."""
+    """Handle a request as the server's HTTP routes do."""
     target = urlsplit(question.target)
     path, ttl = target.path.split("/")[2:], float(dict(parse_qsl(target.query)).get("ttl", 0))
     try:
@@ -144,7 +144,7 @@ def world(request):
 
 
 def run(cluster, works, seconds=10):
-    """Run each on a thread of its own, through faults and a calm time after them."""
+    """Run each function on its own thread, first under faults and then without them until all have returned."""
     over, failed = [], []
 
     def guarded(work):
@@ -162,11 +162,11 @@ def run(cluster, works, seconds=10):
     cluster.stop_faults()
     cluster.run_until(lambda: len(over) == len(works), 300)
     works.clear()
-    gc.collect()  # clients that are forgotten end, as long as there is a world to do it in
+    gc.collect()  # unreferenced clients must close while the simulation is still running
     assert failed == []
 
 
-def test_every_command_counts_once_and_in_order(world):
+def test_commands_are_applied_exactly_once_and_in_order(world):
     cluster, new_client = world
     results = []
 
@@ -181,7 +181,7 @@ def test_every_command_counts_once_and_in_order(world):
     assert sorted(results) == [*range(1, 81)]
 
 
-def test_the_class_of_an_error_says_whether_it_was_applied(world):
+def test_error_type_indicates_whether_a_command_was_applied(world):
     cluster, new_client = world
     became = {}
 
@@ -206,7 +206,7 @@ def test_the_class_of_an_error_says_whether_it_was_applied(world):
 
 
 class Register:
-    """A key as a program sees it that knows what it has read; no value is written twice."""
+    """A model of one key with read, write and compare-and-set. No value is written twice."""
 
     def initial(self):
         return None
@@ -254,7 +254,7 @@ def test_reads_and_writes_are_linearizable(world):
     assert {operation.output for operation in history} >= {None, "conflict"}
 
 
-def test_one_has_the_lock_and_tokens_grow(world):
+def test_lock_is_exclusive_and_fencing_tokens_increase(world):
     cluster, new_client = world
     newest, lost = [0], []
 
@@ -264,7 +264,7 @@ def test_one_has_the_lock_and_tokens_grow(world):
                 with client.lock("x") as hold:
                     for _ in range(40):
                         hold.check()
-                        assert hold.token >= newest[0]  # else a later one believed that he had it, too
+                        assert hold.token >= newest[0]  # fails if a later holder has already used the lock
                         newest[0] = hold.token
                         cluster.scheduler.sleep(0.1)
             except (LockLostError, SessionEndedError, OutcomeUnknownError) as error:
@@ -275,8 +275,8 @@ def test_one_has_the_lock_and_tokens_grow(world):
 
 
 @pytest.mark.parametrize("what", ["process", "machine"])
-def test_who_stood_still_has_lost_his_lock_when_he_wakes(what):
-    """The clock of a machine that was asleep has stood still, too."""
+def test_paused_holder_finds_its_lock_lost_when_it_resumes(what):
+    """When the entire machine is suspended, its monotonic clock stops too."""
     with SimCluster(3, 5, fsm=lambda: Sessions(Store()), config=QUICK) as cluster:
         cluster.leader()
         gateways, held, clocks = {}, [], []

@@ -1,4 +1,4 @@
-"""A program reaches its cluster through a tunnel: what members say of their addresses means other servers here."""
+"""Tests for a client behind a tunnel, where the addresses that members advertise lead to other servers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.http_clusters import ask, running
 
 @pytest.fixture
 def clusters(tmp_path, monkeypatch):
-    """Production, whose leader says that it is where that of staging is; and staging."""
+    """A production follower whose leader advertises the staging server's address, and the staging server."""
     with running(tmp_path / "a", size=2) as production, running(tmp_path / "b", size=1) as (staging,):
         eventually(lambda: all(one.raft.leader_id for one in (*production, staging)), "all have leaders")
         (leader,) = [one for one in production if one.raft.status().id == one.raft.leader_id]
@@ -26,7 +26,7 @@ def clusters(tmp_path, monkeypatch):
         yield follower, staging
 
 
-def test_commands_and_reads_stay_in_the_cluster_that_was_named(clusters):
+def test_commands_and_reads_stay_in_the_configured_cluster(clusters):
     follower, staging = clusters
     assert ask(staging, "PUT", "/v1/keys/count", b"1000").status == 204
     with Client(follower.clients) as client:
