@@ -1,4 +1,4 @@
-"""A ``Server`` where an asyncio loop runs: nobody can wait there for its end."""
+"""Tests for a ``Server`` used on an asyncio event loop, where blocking until it stops is not allowed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def server(tmp_path):
     server.stop()
 
 
-def test_the_error_of_the_body_is_what_the_caller_gets(server):
+def test_exception_in_with_block_propagates_to_the_caller(server):
     async def program():
         with server:
             raise KeyError("the program's own")
@@ -29,7 +29,7 @@ def test_the_error_of_the_body_is_what_the_caller_gets(server):
     assert server.raft.wait_stopped(timeout=30)
 
 
-def test_with_names_what_to_use_instead(server):
+def test_plain_with_raises_and_suggests_async_with(server):
     async def program():
         with server:
             pass
@@ -39,7 +39,7 @@ def test_with_names_what_to_use_instead(server):
     assert server.raft.wait_stopped(timeout=30)
 
 
-def test_the_error_of_a_start_is_what_the_caller_gets(server, monkeypatch):
+def test_startup_error_propagates_to_the_caller(server, monkeypatch):
     def fail():
         raise MemoryError("no more threads")
 
@@ -47,7 +47,7 @@ def test_the_error_of_a_start_is_what_the_caller_gets(server, monkeypatch):
         async with server:
             pass
 
-    monkeypatch.setattr(server._renewal, "start", lambda name: fail())  # the member runs already
+    monkeypatch.setattr(server._renewal, "start", lambda name: fail())  # the Raft member is already running
     with pytest.raises(MemoryError, match="no more threads"):
         asyncio.run(program())
     assert server.raft.wait_stopped(timeout=30)

@@ -1,4 +1,4 @@
-"""``pyraft backup`` and ``restore`` on a running cluster, and the requests behind them."""
+"""Tests for ``pyraft backup``, ``pyraft restore`` and their HTTP routes on a running cluster."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def follower(servers):
 
 
 def pyraft(*arguments, server, capsys, code=0):
-    """Run the command; what it printed, and what it said."""
+    """Run a CLI command, check its exit code, and return the captured output."""
     assert main([*map(str, arguments), "--servers", server.clients]) == code, capsys.readouterr().err
     return capsys.readouterr()
 
@@ -47,9 +47,9 @@ def value_of(server, key):
     return answer.body if answer.status == 200 else None
 
 
-def test_a_backup_brings_back_what_was_there(follower, tmp_path, capsys):
+def test_restore_returns_the_store_to_the_backed_up_state(follower, tmp_path, capsys):
     file = tmp_path / "now.backup"
-    for number in range(6):  # more than any other body may have
+    for number in range(6):  # exceeds the body size limit of other routes
         assert ask(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE).status == 204
     ask(follower, "PUT", "/v1/keys/colour", b"red")
     said = pyraft("backup", file, server=follower, capsys=capsys)
@@ -64,7 +64,7 @@ def test_a_backup_brings_back_what_was_there(follower, tmp_path, capsys):
     assert value_of(follower, "large/5") == MEGABYTE
 
 
-def test_nothing_is_replaced_that_nobody_wants_replaced(follower, tmp_path, capsys, monkeypatch):
+def test_restore_requires_confirmation(follower, tmp_path, capsys, monkeypatch):
     file = tmp_path / "now.backup"
     ask(follower, "PUT", "/v1/keys/colour", b"red")
     pyraft("backup", file, server=follower, capsys=capsys)
@@ -78,7 +78,7 @@ def test_nothing_is_replaced_that_nobody_wants_replaced(follower, tmp_path, caps
     assert value_of(follower, "colour") == b"red"
 
 
-def test_in_the_middle_of_an_upgrade_a_restore_warns(leader, follower, tmp_path, capsys, monkeypatch):
+def test_restore_warns_during_a_rolling_upgrade(leader, follower, tmp_path, capsys, monkeypatch):
     file = tmp_path / "now.backup"
     ask(leader, "PUT", "/v1/keys/colour", b"red")
     pyraft("backup", file, server=leader, capsys=capsys)
@@ -91,7 +91,7 @@ def test_in_the_middle_of_an_upgrade_a_restore_warns(leader, follower, tmp_path,
     assert "different versions (0.0.9, " in said
 
 
-def test_damage_is_found_before_anybody_is_asked_and_by_the_server(leader, tmp_path, capsys):
+def test_corrupt_backup_is_rejected_by_both_cli_and_server(leader, tmp_path, capsys):
     file = tmp_path / "now.backup"
     ask(leader, "PUT", "/v1/keys/colour", b"red")
     pyraft("backup", file, server=leader, capsys=capsys)
@@ -107,14 +107,14 @@ def test_damage_is_found_before_anybody_is_asked_and_by_the_server(leader, tmp_p
     assert value_of(leader, "colour") == b"blue"
 
 
-def test_a_follower_says_who_takes_a_backup(leader, follower):
+def test_follower_redirects_a_restore_to_the_leader(leader, follower):
     answer = ask(follower, "PUT", "/v1/backup", MEGABYTE)
     assert answer.status == 307
     assert answer.headers["location"] == f"http://{leader.clients}/v1/backup"
     assert answer.json["leader"] == leader.raft.status().id
 
 
-def test_a_backup_that_comes_in_the_middle_of_a_change_of_members_may_be_sent_again(tmp_path, capsys):
+def test_restore_during_a_membership_change_is_retryable(tmp_path, capsys):
     with running(tmp_path) as servers:
         eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
         leader = next(one for one in servers if one.raft.status().id == one.raft.leader_id)
@@ -124,17 +124,17 @@ def test_a_backup_that_comes_in_the_middle_of_a_change_of_members_may_be_sent_ag
         pyraft("backup", file, server=leader, capsys=capsys)
         first.shutdown().result()
         second.shutdown().result()
-        leader.raft.demote_voter(first.status().id, force=True)  # which nobody is left to commit
+        leader.raft.demote_voter(first.status().id, force=True)  # cannot commit without a quorum
         assert ask(leader, "PUT", "/v1/backup", file.read_bytes()).status == 503
 
 
-def test_a_backup_that_would_fill_the_disk_is_refused(leader, monkeypatch):
+def test_restore_that_would_fill_the_disk_is_rejected(leader, monkeypatch):
     monkeypatch.setattr(leader._app.gateway.transfers, "_spare_bytes", 1 << 60)
     assert ask(leader, "PUT", "/v1/backup", MEGABYTE).status == 507
 
 
-def test_who_stops_reading_keeps_others_out_until_he_goes(follower):
-    for number in range(12):  # more than a connection holds
+def test_stalled_downloads_occupy_transfer_slots_until_they_disconnect(follower):
+    for number in range(12):  # more than the socket buffers hold
         ask(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE)
     host, port = follower.clients.rsplit(":", 1)
     slow = []
@@ -150,7 +150,7 @@ def test_who_stops_reading_keeps_others_out_until_he_goes(follower):
     eventually(lambda: ask(follower, "GET", "/v1/backup").status == 200, "there is room again")
 
 
-def test_a_disk_that_takes_no_file_keeps_no_backup_out_later(leader, monkeypatch):
+def test_failure_to_create_the_temporary_file_frees_the_transfer_slot(leader, monkeypatch):
     with monkeypatch.context() as change:
         change.setattr(leader._app.gateway.transfers, "_directory", "/no/such/directory")
         for _ in range(backup.MOST_TRANSFERS + 1):
@@ -158,7 +158,7 @@ def test_a_disk_that_takes_no_file_keeps_no_backup_out_later(leader, monkeypatch
     assert ask(leader, "GET", "/v1/backup").status == 200
 
 
-def test_a_backup_that_finds_no_room_at_its_first_byte_may_be_asked_for_again(follower, monkeypatch):
+def test_backup_is_retryable_if_slots_run_out_before_its_first_byte(follower, monkeypatch):
     ask(follower, "PUT", "/v1/keys/colour", b"red")
     ours, taken = follower._app.gateway.transfers, backup._taken
 
@@ -172,7 +172,7 @@ def test_a_backup_that_finds_no_room_at_its_first_byte_may_be_asked_for_again(fo
     assert (answer.status, answer.headers["retry-after"]) == (503, "5")
 
 
-def test_only_administrators_may(tmp_path):
+def test_backup_restore_and_snapshot_require_admin_rights(tmp_path):
     tokens = [("reader", "read", "6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b")]
     with running(tmp_path, size=1, rights=Rights(tokens)) as (server,):
         for method, path in (("GET", "backup"), ("PUT", "backup"), ("POST", "snapshot")):
@@ -180,13 +180,13 @@ def test_only_administrators_may(tmp_path):
             assert ask(server, method, f"/v1/{path}", Authorization="Bearer 1").status == 403
 
 
-def test_a_snapshot_on_request(follower):
+def test_snapshot_route_takes_a_snapshot(follower):
     ask(follower, "PUT", "/v1/keys/colour", b"red")
     answer = ask(follower, "POST", "/v1/snapshot")
     assert (answer.status, answer.json["index"] > 0) == (200, True)
 
 
-def test_who_waits_at_a_terminal_sees_how_far_it_is(monkeypatch):
+def test_progress_is_shown_on_a_terminal(monkeypatch):
     terminal = io.StringIO()
     terminal.isatty = lambda: True
     monkeypatch.setattr("sys.stderr", terminal)

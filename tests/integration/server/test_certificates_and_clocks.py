@@ -1,4 +1,4 @@
-"""What somebody reads at night where a certificate has ended, or a clock is wrong."""
+"""Tests for what ``pyraft status`` reports when a certificate has expired or a clock is wrong."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ time.time, time.time_ns = lambda: now() - 7200, lambda: now_ns() - 7200 * 10**9
 
 
 @pytest.mark.slow
-def test_status_names_the_certificate_that_has_ended_and_then_the_clock(tmp_path):
+def test_status_reports_an_expired_certificate_and_then_clock_skew(tmp_path):
     make_tls(tmp_path, "cluster")
     sign(tmp_path, "n3.pem", days=-1)
     (tmp_path / "late").mkdir()
@@ -37,15 +37,15 @@ def test_status_names_the_certificate_that_has_ended_and_then_the_clock(tmp_path
     for server in servers:
         server.start()
     try:
-        # All have to be there for the first start, so that nobody leads yet.
+        # Bootstrapping requires all members, so there is no leader yet.
         eventually(
             lambda: f"n3 (127.0.0.1:{ports[2]}) has been unreachable" in status(), "it names the member"
         )
         eventually(lambda: "certificate has expired" in status(), "it says why")
         assert "Replace the peer's certificate" in status()
-        sign(tmp_path, "n3.pem", days=2)  # and nobody is restarted
+        sign(tmp_path, "n3.pem", days=2)  # no server is restarted
         eventually(lambda: "the clock of n3 is 2 hours behind the other members'" in status(), "it is back")
-        # n3 itself names whom it misses until its next connection to each.
+        # n3 keeps reporting each peer as unreachable until it has reconnected to that peer.
         eventually(
             lambda: "certificate" not in status().replace("certificate validation", ""),
             "no certificate is named any more",

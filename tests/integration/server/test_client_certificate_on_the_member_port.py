@@ -50,7 +50,7 @@ def channel(address, tls):
 
 
 def member_call(server, tls):
-    """Ask the server who it is on its member port, and return the gRPC status."""
+    """Send an identity request to the server's member port, and return the gRPC status."""
     method = METHODS[AskRequest]
     request = method.encode_request(AskRequest(RpcHeader("", ""), "", pack([VERSION, "who"])))
     with channel(server.raft.status().address, tls) as connection:
@@ -221,7 +221,7 @@ def test_a_single_ca_cluster_runs_although_member_certificates_are_listed_as_cli
         ("db9.example", False),
     ],
 )
-def test_a_listed_certificate_is_a_members_if_it_is_valid_for_a_members_host(members, name, is_allowed):
+def test_listed_certificate_is_allowed_if_valid_for_a_member_host(members, name, is_allowed):
     known = {"n1": "127.0.0.1:7000", "n2": "DB2.example:7000", "n3": "10.0.0.3:7000"}
     check = MemberPortFilter(READER, members.tls("n1"), known.items)
     assert (check(["dashboard", name], members.tls("dashboard").certificate) is None) == is_allowed

@@ -1,4 +1,4 @@
-"""Tokens and certificates are changed in their files, and the server goes on."""
+"""Tests for reloading the token file and the certificates while a server runs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def status(server, token):
     return ask(server, "GET", "/v1/keys", Authorization=f"Bearer {token}").status
 
 
-def test_tokens_come_and_go_and_a_slip_keeps_the_old_ones(tmp_path, caplog):
+def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, caplog):
     file = tmp_path / "tokens"
     file.write_text(line("ann") + line("bob"))
     with running(tmp_path, 1, rights=Rights.load(file)) as (server,):
@@ -50,7 +50,7 @@ def test_tokens_come_and_go_and_a_slip_keeps_the_old_ones(tmp_path, caplog):
             assert ask(server, "PUT", "/v1/keys/a", b"1", Authorization="Bearer ann").status == 403
             assert ask(server, "PUT", "/v1/keys/a", b"secret", Authorization="Bearer cyd").status == 204
             told = b""
-            while not told.endswith(b"0\r\n\r\n"):  # the end of a body in chunks
+            while not told.endswith(b"0\r\n\r\n"):  # the end of a chunked body
                 told += watch.recv(1 << 16)
             assert b"secret" not in told
 
@@ -63,7 +63,7 @@ def test_tokens_come_and_go_and_a_slip_keeps_the_old_ones(tmp_path, caplog):
         assert "line 1: the second field (the rights) must be" in answer["wrong"][0]
 
 
-def test_a_file_that_we_were_not_allowed_to_read_is_read_once_we_are(tmp_path, monkeypatch):
+def test_unreadable_token_file_is_reloaded_after_chmod(tmp_path, monkeypatch):
     file = tmp_path / "tokens"
     file.write_text(line("ann"))
     rights = Rights.load(file)
@@ -75,7 +75,7 @@ def test_a_file_that_we_were_not_allowed_to_read_is_read_once_we_are(tmp_path, m
             rights.renew()
 
     before = file.stat().st_ctime_ns
-    while file.stat().st_ctime_ns == before:  # some file systems count in milliseconds
+    while file.stat().st_ctime_ns == before:  # some file systems have coarse timestamps
         file.chmod(0o640)
 
     assert not rights.renew()
@@ -83,13 +83,13 @@ def test_a_file_that_we_were_not_allowed_to_read_is_read_once_we_are(tmp_path, m
     assert rights.level_of("cyd") == 0
 
 
-def test_a_file_is_read_once_it_rests_and_complained_of_once(tmp_path):
+def test_token_file_is_read_once_stable_and_an_error_is_raised_once(tmp_path):
     file = tmp_path / "tokens"
     file.write_text(line("ann"))
     rights = Rights.load(file)
     assert not rights.renew()
     file.write_text(line("ann") + line("cyd"))
-    assert not rights.renew()  # somebody may still write
+    assert not rights.renew()  # the file may still be being written
     assert rights.renew()
     assert rights.level_of("cyd") == 0
     file.unlink()
@@ -103,15 +103,15 @@ def test_a_file_is_read_once_it_rests_and_complained_of_once(tmp_path):
 @pytest.mark.parametrize(
     ("sum_of", "rest"), [(b"secret\n", "  -"), (b"secret\r\n", ""), (b"secret", "  -\r")], ids=repr
 )
-def test_checksums_are_taken_as_the_tools_make_them(tmp_path, sum_of, rest):
-    """As in `echo "ann write $(echo secret | sha256sum)" >> tokens`."""
+def test_token_file_accepts_sha256sum_output(tmp_path, sum_of, rest):
+    """This supports ``echo "ann write $(echo secret | sha256sum)" >> tokens``."""
     file = tmp_path / "tokens"
     file.write_text(f"ann write {hashlib.sha256(sum_of).hexdigest()}{rest}\n", newline="")
     rights = Rights.load(file)
     assert (rights.level_of("secret"), rights.level_of("secre")) == (1, None)
 
 
-def test_a_table_is_no_token_file_and_the_text_says_what_is(tmp_path):
+def test_csv_token_file_is_rejected_with_the_expected_format(tmp_path):
     (tmp_path / "tokens").write_text("ann;write;" + 64 * "0")
     with pytest.raises(ConfigError, match="line 1: expected three space-separated fields"):
         Rights.load(tmp_path / "tokens")
@@ -131,7 +131,7 @@ def test_new_connections_get_the_new_certificate(tmp_path, has_tokens):
             (live / name).write_bytes((home / name).read_bytes())
 
     def comes_in(home):
-        """Whoever has the certificates in ``home``: each side knows the other by them."""
+        """Return whether a client with the certificates in ``home`` can connect and get a response."""
         context = ssl.create_default_context(cafile=str(home / "ca.pem"))
         if not has_tokens:
             context.load_cert_chain(home / "cert.pem", home / "key.pem")
@@ -156,8 +156,8 @@ def test_new_connections_get_the_new_certificate(tmp_path, has_tokens):
         assert not comes_in(first)
 
 
-def test_a_certificate_gives_the_rights_of_its_name(tmp_path):
-    tls = make_tls(tmp_path, "cluster")  # for the name "server"
+def test_client_certificate_grants_the_rights_listed_for_its_name(tmp_path):
+    tls = make_tls(tmp_path, "cluster")  # issued to the name "server"
     file = tmp_path / "tokens"
     file.write_text("server write certificate\nelsewhere admin certificate\n" + line("ann"))
 
@@ -176,14 +176,14 @@ def test_a_certificate_gives_the_rights_of_its_name(tmp_path):
         assert answer("PUT", "/v1/members/n2") == 403
         assert (
             answer("PUT", "/v1/keys/a", Authorization="Bearer ann") == 403
-        )  # who shows a token means that one
+        )  # a token takes precedence over the certificate
         assert answer("GET", "/v1/keys/a", with_certificate=False) == 401
         assert answer("GET", "/v1/keys/a", with_certificate=False, Authorization="Bearer ann") == 200
         file.write_text("elsewhere admin certificate\n")
         eventually(lambda: answer("GET", "/v1/keys/a") == 401, "the name is gone")
 
 
-def test_rights_of_certificates_alone_need_tls(tmp_path):
+def test_certificate_only_access_list_requires_tls(tmp_path):
     with pytest.raises(ConfigError, match="clients cannot present without TLS"):
         Server(
             tmp_path,

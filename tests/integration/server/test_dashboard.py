@@ -1,4 +1,4 @@
-"""The page at ``/``: what its stream holds, and what a real browser makes of it."""
+"""Tests for the dashboard at ``/``: its event stream, the health assessment, and rendering in a browser."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ EVIL = "<img src=x onerror=\"document.title='gone'\">"
 
 
 class Client:
-    """A session that takes locks."""
+    """A session that submits commands directly to the leader."""
 
     def __init__(self, leader):
         self.raft = leader.raft
@@ -52,7 +52,7 @@ def leader_of(servers):
 
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
-    """Three, with a lock, somebody who waits for it, and a queue; their texts are markup."""
+    """Three servers with a held lock, a waiter and a queue. The lock name and a note contain HTML markup."""
     with running(tmp_path_factory.mktemp("servers")) as servers:
         leader = leader_of(servers)
         holder, waiter = Client(leader), Client(leader)
@@ -75,7 +75,7 @@ def browser(tmp_path_factory):
 
 @contextmanager
 def looking(server):
-    """The events of the stream, as they come."""
+    """Yield an iterator over the events of the server's overview stream."""
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock, sock.makefile("rb") as lines:
         sock.sendall(b"GET /v1/overview HTTP/1.0\r\nHost: localhost\r\n\r\n")
@@ -86,10 +86,10 @@ def wait_until(events, is_so):
     return next(event for event in events if is_so(event))
 
 
-# ── the stream ──
+# ── event stream ──
 
 
-def test_every_member_tells_of_all(servers):
+def test_every_member_reports_all_members(servers):
     leader = leader_of(servers)
     for server in servers:
         with looking(server) as events:
@@ -103,9 +103,7 @@ def test_every_member_tells_of_all(servers):
         assert now["wrong"] == ask(server, "GET", "/v1/status").json["wrong"] == []
 
 
-def test_a_member_with_another_token_file_is_named_and_nothing_of_the_file_is_told(
-    servers, monkeypatch, capsys
-):
+def test_differing_token_file_is_reported_without_revealing_its_contents(servers, monkeypatch, capsys):
     others = Rights([("ann", "read", hashlib.sha256(b"new").hexdigest())])
     monkeypatch.setattr(servers[2], "_rights", others)
     (wrong,) = ask(servers[0], "GET", "/v1/status").json["wrong"]
@@ -116,7 +114,7 @@ def test_a_member_with_another_token_file_is_named_and_nothing_of_the_file_is_to
     assert f"is the leader, and the cluster is degraded\n- {wrong}\n" in said
 
 
-def test_who_tells_nothing_of_itself_as_hashicorp_raft_is_not_missing(servers, monkeypatch, capsys):
+def test_hashicorp_raft_member_is_not_reported_as_unreachable(servers, monkeypatch, capsys):
     gateway = servers[0]._app.gateway
     who = gateway.who
 
@@ -139,7 +137,7 @@ def test_who_tells_nothing_of_itself_as_hashicorp_raft_is_not_missing(servers, m
     )
 
 
-def test_locks_queues_and_sessions_with_who_has_and_who_waits(servers):
+def test_overview_lists_locks_queues_and_sessions_with_holders_and_waiters(servers):
     leader = leader_of(servers)
     with looking(leader) as events:
         now = next(events)
@@ -152,7 +150,7 @@ def test_locks_queues_and_sessions_with_who_has_and_who_waits(servers):
     assert [one["has"] for one in now["sessions"]["some"]] == [[EVIL], ["q"]]
 
 
-def test_commands_a_second_and_how_long_they_take(servers):
+def test_overview_reports_command_rate_and_latency(servers):
     leader = leader_of(servers)
     with looking(servers[0]) as events:
         before = wait_until(events, lambda event: event["work"])
@@ -163,7 +161,7 @@ def test_commands_a_second_and_how_long_they_take(servers):
     assert now["members"][0]["last_index"] > before["members"][0]["last_index"]
 
 
-def test_another_state_machine_has_no_locks(tmp_path):
+def test_overview_of_a_custom_state_machine_omits_store_data(tmp_path):
     with running(tmp_path, 1, fsm=Recorder()) as servers, looking(servers[0]) as events:
         now = wait_until(events, lambda event: event["leader"])
         assert not {"locks", "queues", "keys"} & set(now)
@@ -176,14 +174,14 @@ def guarded(tmp_path_factory):
         yield server
 
 
-def test_what_the_page_shows_needs_a_token_and_the_page_does_not(guarded):
+def test_overview_requires_a_token_but_the_static_page_does_not(guarded):
     assert ask(guarded, "GET", "/").status == 200
     assert ask(guarded, "GET", "/", Host="rebound.example").status == 421
     assert ask(guarded, "GET", "/v1/overview").status == 401
     assert ask(guarded, "HEAD", "/v1/overview", Authorization="Bearer secret").status == 405
 
 
-def test_the_page_is_one_file_that_loads_nothing(servers):
+def test_dashboard_is_one_file_without_external_resources(servers):
     page = ask(servers[0], "GET", "/")
     text = page.body.decode()
     assert not re.search(r"""https?://|src=|@import|url\(|innerHTML|insertAdjacent|document\.write""", text)
@@ -195,7 +193,7 @@ def test_the_page_is_one_file_that_loads_nothing(servers):
         assert b64encode(hashlib.sha256(inside.encode()).digest()).decode() in policy
 
 
-# ── the verdict ──
+# ── health assessment ──
 
 
 def member(id, answers=True, role="follower", **more):
@@ -280,13 +278,13 @@ LEADER = member("a", role="leader")
         ([], "down", "is not part of a cluster"),
     ],
 )
-def test_the_verdict_in_plain_words(members, state, words):
+def test_health_assessment_describes_the_cluster_state(members, state, words):
     verdict = judge("b", members, [])
     assert verdict.state == state
     assert words in " ".join([verdict.headline, *verdict.wrong])
 
 
-def test_who_is_there_and_slow_is_not_called_missing_as_well():
+def test_slow_member_is_not_also_reported_as_unreachable():
     said = {
         "problems": ["c at c:7000 is missing for 9 s: no answer", "b at b:7000 is missing for 9 s: refused"]
     }
@@ -301,7 +299,7 @@ def test_an_unreachable_member_is_recognized_by_the_field_whatever_the_text():
     assert [text[:14] for text in wrong] == ["a: b gone for ", "c is reachable"]
 
 
-def test_an_address_that_only_its_own_machine_can_call_is_named():
+def test_member_with_a_loopback_address_is_reported():
     alone = {**member("b"), "address": "127.0.0.1:7000"}
     (text,) = judge("a", [LEADER, alone, member("c")], []).wrong
     assert "b (127.0.0.1:7000) has a loopback address" in text
@@ -311,12 +309,12 @@ def test_an_address_that_only_its_own_machine_can_call_is_named():
     ).wrong
 
 
-def test_a_member_that_needs_a_look_is_named():
+def test_lagging_member_is_listed_as_degraded():
     members = [LEADER, member("b", applied_index=1), member("c", False), member("d"), member("e")]
     assert judge("a", members, []).ill == ["b"]
 
 
-def test_what_several_members_say_is_said_once():
+def test_problem_reported_by_several_members_is_listed_once():
     said = "c at c:7000 is missing for {} s: refused"
     members = [
         LEADER | {"problems": [said.format(3)]},
@@ -329,7 +327,7 @@ def test_what_several_members_say_is_said_once():
 # ── in a browser ──
 
 
-def test_the_page_asks_for_a_token_and_needs_no_mouse(guarded, browser):
+def test_dashboard_accepts_a_token_from_the_keyboard_alone(guarded, browser):
     browser.open(f"http://{guarded.clients}/")
     browser.wait_for("requires a token")
     for token, answer in (("wrong", "does not recognize the token"), ("secret", "n1 is the leader")):
@@ -340,7 +338,7 @@ def test_the_page_asks_for_a_token_and_needs_no_mouse(guarded, browser):
     assert browser.look("localStorage.length + sessionStorage.length + document.cookie.length") == 0
 
 
-def test_a_browsers_own_event_source_hears_of_changes(servers, browser):
+def test_browser_event_source_receives_watch_events(servers, browser):
     browser.open(f"http://{servers[0].clients}/")
     browser.look(
         "void (window.told = [], new EventSource('/v1/watch?prefix=told').onmessage = one => told.push(one.data))"
@@ -354,7 +352,7 @@ def test_a_browsers_own_event_source_hears_of_changes(servers, browser):
 
 @contextmanager
 def slow_disk(server, monkeypatch):
-    """What it writes to its log waits, until the end."""
+    """Block the server's log writes until the ``with`` block exits."""
     store, goes_on = server.raft._node.context.state.log._store, threading.Event()
     write = store.store_logs
 
@@ -378,7 +376,7 @@ def test_a_browser_shows_a_slow_follower_until_it_has_caught_up(servers, browser
 
     with slow_disk(slow, monkeypatch):
         futures = [leader.raft.apply(commands.add("n")) for _ in range(1200)]
-        futures[-1].result(PATIENCE)  # the other two are a majority
+        futures[-1].result(PATIENCE)  # the other two members form a quorum
         browser.wait_for(f"{id} is 1,2")
         browser.wait_for("behind: its disk is slow (the latest write took")
 
@@ -386,7 +384,7 @@ def test_a_browser_shows_a_slow_follower_until_it_has_caught_up(servers, browser
     assert "behind" not in browser.text()
 
 
-def test_a_browser_shows_texts_as_texts_and_an_election_as_it_happens(servers, browser):
+def test_browser_escapes_markup_and_shows_member_failures_live(servers, browser):
     leader = leader_of(servers)
     server, third = (one for one in servers if one is not leader)
     browser.complaints.clear()

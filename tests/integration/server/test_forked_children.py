@@ -1,4 +1,4 @@
-"""A program forks while it serves clients: the child keeps nothing of theirs, and ends as it wants to."""
+"""Tests that a child forked from a serving process keeps none of the server's sockets and can exit normally."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def run(program, directory):
     return done.stdout
 
 
-def test_a_child_leaves_the_with_block_and_the_server_goes_on(tmp_path):
+def test_server_keeps_running_when_a_child_exits_the_with_block(tmp_path):
     program = """
 def calls_of(running):
     for call in (running.client, running.stop):
@@ -61,7 +61,7 @@ print(asyncio.run(in_async_with()))
     assert run(program, tmp_path) == "3\n1\n5\n"
 
 
-def test_a_child_that_lives_on_keeps_neither_the_port_nor_connections(tmp_path):
+def test_surviving_child_keeps_neither_the_port_nor_connections(tmp_path):
     program = """
 reading, writing = os.pipe()
 with server() as running:

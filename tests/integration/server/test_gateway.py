@@ -1,4 +1,4 @@
-"""The gateway behind the faults of the simulator: forwarded commands happen once, reads are as fresh as they say."""
+"""Tests for the gateway under simulated faults: forwarded commands apply at most once, and reads are fresh."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout
 
 
 class Clients:
-    """Programs that ask any member, each request on a thread of that member's process."""
+    """Clients that send each request to a random member, on a thread of that member's simulated process."""
 
     def __init__(self, cluster):
         self.cluster = cluster
@@ -39,7 +39,7 @@ class Clients:
         return known[1]
 
     def ask(self, server, question, patience):
-        """What ``question(gateway)`` made, or an error; TimeoutError if nobody answers."""
+        """Return the result or exception of ``request(gateway)``, or a TimeoutError if there is no response."""
         if server.raft is None or not server.is_up:
             return NotAppliedError("connection refused")
         over, found = SimSignal(self.cluster.world), [TimeoutError()]
@@ -56,7 +56,7 @@ class Clients:
         return found[0]
 
     def write(self):
-        """Add one, over and over, and count what became of it."""
+        """Increment a counter repeatedly, and count the outcomes."""
         while self.go_on:
             server = self.rng.choice(list(self.cluster.servers.values()))
             add = partial(self.add, patience=0.7)
@@ -74,7 +74,9 @@ class Clients:
         return gateway.apply(commands.add("n"), patience).result(patience + 0.5)
 
     def read(self, max_age):
-        """Look, over and over, whether the answer has all that was acknowledged so long before."""
+        """Read the counter repeatedly, and record reads that miss a write acknowledged ``max_age`` seconds
+        ago.
+        """
         history = [(0.0, 0)]
         while self.go_on:
             server = self.rng.choice(list(self.cluster.servers.values()))
@@ -93,7 +95,7 @@ class Clients:
             self.cluster.scheduler.sleep(self.rng.random() * 0.05)
 
 
-def test_outcomes_that_are_too_large_together_take_no_others_with_them():
+def test_oversized_outcomes_do_not_affect_the_rest_of_the_batch():
     large, small = Outcome(ANSWERED, bytes(10 << 20)), Outcome(ANSWERED, b"\x92\x00\x01")
     packed = pack_outcomes([Outcome(ANSWERED, bytes(20 << 20)), large, large, small])
     assert len(packed) <= 16 << 20
@@ -101,7 +103,7 @@ def test_outcomes_that_are_too_large_together_take_no_others_with_them():
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_forwarded_commands_happen_once_and_reads_are_fresh(seed):
+def test_forwarded_commands_apply_at_most_once_and_reads_are_fresh(seed):
     faults = [f.BadNetwork(0.5, 1.0), f.Crash(1.0, 0.3), f.Partition(1.0, 0.5)]
     with SimCluster(3, seed, fsm=lambda: Sessions(Store()), config=QUICK, faults=faults) as cluster:
         clients = Clients(cluster)
@@ -120,8 +122,8 @@ def test_forwarded_commands_happen_once_and_reads_are_fresh(seed):
         assert clients.acknowledged <= total <= clients.acknowledged + clients.unknown
 
 
-def test_changes_of_members_that_take_long_hold_up_no_writes():
-    """As where several servers join at once, or at addresses where nobody is yet."""
+def test_slow_membership_changes_do_not_block_writes():
+    """Changes are slow when several servers join at once, or when the new servers are not running yet."""
     with SimCluster(3, 3, fsm=lambda: Sessions(Store()), config=QUICK) as cluster:
         leader = cluster.leader()
         gateways = {
@@ -140,7 +142,10 @@ def test_changes_of_members_that_take_long_hold_up_no_writes():
 
 @pytest.fixture
 def behind():
-    """A member that knows the state up to now, and is cut off then; and the index of what is written meanwhile."""
+    """The cluster, an up-to-date follower, its gateway, and a function that makes the follower stale.
+
+    The function partitions the follower, commits a write without it, and returns the index of that write.
+    """
     with SimCluster(3, 3, fsm=lambda: Sessions(Store()), config=QUICK) as cluster:
         leader = cluster.leader()
         member = next(server for server in cluster.servers.values() if server is not leader)
@@ -156,7 +161,7 @@ def behind():
         yield cluster, member, gateway, write_without
 
 
-def test_what_was_read_before_a_machine_slept_is_as_old_as_that(behind):
+def test_max_age_counts_the_time_that_the_machine_was_suspended(behind):
     cluster, member, gateway, write_without = behind
     clock = member.raft._runtime.clock
     cluster.freeze(member)
@@ -172,7 +177,7 @@ def test_what_was_read_before_a_machine_slept_is_as_old_as_that(behind):
 
 
 @pytest.mark.parametrize("is_cut_off", [True, False])
-def test_a_read_of_any_age_needs_no_majority_whatever_its_client_has_seen(behind, is_cut_off):
+def test_read_with_infinite_max_age_needs_no_quorum(behind, is_cut_off):
     cluster, _, gateway, write_without = behind
     seen = write_without()
     if not is_cut_off:

@@ -1,4 +1,4 @@
-"""What clients see of a cluster: any member takes any request, and says what became of it."""
+"""Tests for the HTTP API: any member accepts any request and reports its outcome."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def servers(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def server(servers):
-    """One that does not lead."""
+    """A follower."""
     return next(server for server in servers if server.raft.leader_id != server.raft.status().id)
 
 
@@ -45,7 +45,7 @@ def curl(*arguments):
     return done.stdout
 
 
-def test_curl_at_any_member(servers):
+def test_curl_reads_and_writes_at_any_member(servers):
     for number, server in enumerate(servers):
         key = f"http://{server.clients}/v1/keys/colour/{number}"
         assert curl("-X", "PUT", "-d", "red", key) == b""
@@ -53,7 +53,7 @@ def test_curl_at_any_member(servers):
             assert curl(f"http://{other.clients}/v1/keys/colour/{number}") == b"red"
 
 
-def test_a_key_with_any_text_and_any_bytes(server):
+def test_keys_may_be_any_string_and_values_any_bytes(server):
     value = bytes(range(256))
     assert ask(server, "PUT", "/v1/keys/a%20b/%C3%A9/%2525?x=1", value).status == 204
     assert ask(server, "GET", "/v1/keys/a%20b%2F%C3%A9/%2525").body == value
@@ -65,7 +65,7 @@ def test_a_key_with_any_text_and_any_bytes(server):
     assert ask(server, "HEAD", "/v1/keys/empty").status == 200
 
 
-def test_expectations(server):
+def test_conditional_requests_and_increments(server):
     first = ask(server, "PUT", "/v1/keys/e", b"1", If_None_Match="*")
     assert first.status == 204
     taken = ask(server, "PUT", "/v1/keys/e", b"2", If_None_Match="*")
@@ -80,15 +80,15 @@ def test_expectations(server):
     assert ask(server, "POST", "/v1/keys/number").body == b"6\n"
 
 
-def test_a_value_that_is_posted_is_not_taken_for_an_addition(server):
-    """curl sends -d with POST unless it is told otherwise."""
+def test_posted_value_is_not_mistaken_for_an_increment(server):
+    """``curl -d`` uses POST by default."""
     ask(server, "PUT", "/v1/keys/balance", b"5")
     assert b"use PUT" in curl("-d", "100", f"http://{server.clients}/v1/keys/balance")
     assert ask(server, "GET", "/v1/keys/balance").body == b"5"
     assert ask(server, "POST", "/v1/keys/balance?add=2", b"{}").body == b"7\n"
 
 
-def test_a_list_comes_in_pages(server):
+def test_list_is_paginated(server):
     for key in "abcde":
         ask(server, "PUT", f"/v1/keys/page/{key}", key.encode())
     found, after = [], ""
@@ -134,14 +134,14 @@ def test_a_list_comes_in_pages(server):
         (403, "PUT", "/v1/keys/a", {"Origin": "null"}),
     ],
 )
-def test_what_makes_no_sense_is_refused_with_a_reason(server, status, method, path, headers):
+def test_invalid_request_is_rejected_with_a_reason(server, status, method, path, headers):
     answer = ask(server, method, path, b"x" if method == "POST" and "apply" in path else None, **headers)
     assert answer.status == status
     assert answer.json["error"]
 
 
 @pytest.mark.parametrize("path", ["watch", "overview", "sessions/1/news"])
-def test_of_what_never_ends_there_is_no_head(server, path):
+def test_head_is_not_allowed_on_streams(server, path):
     assert ask(server, "HEAD", f"/v1/{path}").status == 405
 
 
@@ -155,7 +155,7 @@ def test_status_members_and_health(servers, server):
     assert [ask(server, "GET", f"/v1/{path}").status for path in ("health", "ready", "members")] == [200] * 3
 
 
-def test_leadership_is_handed_over_on_request(servers, server):
+def test_leadership_is_transferred_on_request(servers, server):
     follower = next(one for one in servers if one.raft.leader_id not in (None, one.raft.status().id))
     id = follower.raft.status().id
     assert ask(follower, "POST", f"/v1/members/{id}/lead").status == 204
@@ -173,7 +173,7 @@ def raw(server, data, read=True):
 
 
 def whole_answer(sock):
-    """Its first line and its body, which may come long after the headers."""
+    """Read a response and return its status line and body, which may arrive long after the headers."""
     with HTTPResponse(sock) as answer:
         answer.begin()
         return b"HTTP/1.1 %d %b\r\n\r\n%b" % (answer.status, answer.reason.encode(), answer.read())
@@ -183,7 +183,7 @@ def put_head(key, *headers):
     return "\r\n".join([f"PUT /v1/keys/{key} HTTP/1.1", "Host: localhost", *headers, "", ""]).encode()
 
 
-def test_a_body_of_a_gigabyte_is_refused_before_it_comes(server):
+def test_oversized_body_is_rejected_before_it_is_received(server):
     began = time.monotonic()
     assert b" 413 " in raw(server, put_head("big", f"Content-Length: {1 << 30}"))
     chunk = b"100000\r\n" + bytes(1 << 20) + b"\r\n"
@@ -192,20 +192,20 @@ def test_a_body_of_a_gigabyte_is_refused_before_it_comes(server):
     assert ask(server, "GET", "/v1/keys/big").status == 404
 
 
-def test_a_value_that_no_command_may_carry_is_too_large(server):
+def test_value_above_the_command_size_limit_is_rejected(server):
     assert ask(server, "PUT", "/v1/keys/large", bytes(3 << 20)).status == 413
     assert ask(server, "PUT", "/v1/keys/large", bytes(900_000)).status == 204
     assert len(ask(server, "GET", "/v1/keys/large").body) == 900_000
 
 
-def test_a_body_that_is_cut_off_changes_nothing(server):
+def test_truncated_body_changes_nothing(server):
     raw(server, put_head("half", "Content-Length: 10") + b"half", read=False)
     raw(server, put_head("half", "Transfer-Encoding: chunked") + b"4\r\nhalf\r\n", read=False)
     assert ask(server, "PUT", "/v1/keys/after", b"x").status == 204
     assert ask(server, "GET", "/v1/keys/half").status == 404
 
 
-def test_letters_of_any_alphabet_may_stand_in_an_address_as_curl_sends_them(server):
+def test_url_may_contain_unescaped_utf8_as_curl_sends_it(server):
     value = "größer".encode()
     head = put_head("größe", f"Content-Length: {len(value)}")
     with socket.create_connection(server.clients.split(":"), PATIENCE) as sock:
@@ -219,19 +219,19 @@ def test_letters_of_any_alphabet_may_stand_in_an_address_as_curl_sends_them(serv
     assert ask(server, "GET", "/v1/keys/gr%C3%B6%C3%9Fe").body == value
 
 
-def test_a_blank_in_an_address_is_called_one(server):
+def test_space_in_a_url_is_rejected_with_advice(server):
     assert b'encode it as %20"}' in raw(server, b"GET /v1/keys/a b HTTP/1.1\r\nHost: localhost\r\n\r\n")
 
 
-def test_what_is_no_http_and_what_never_ends_is_refused(server):
+def test_malformed_http_and_oversized_headers_are_rejected(server):
     assert b" 400 " in raw(server, b"\x16\x03\x01 nonsense\r\n\r\n")
     assert b" 400 " in raw(server, b"CONNECT localhost:1 HTTP/1.1\r\nHost: localhost\r\n\r\n")
     assert b" 400 " in raw(server, put_head("a", "Content-Length: 1", "Content-Length: 2") + b"xx")
     assert b" 431 " in raw(server, put_head("a", "X: " + "y" * 200_000)[:-4])
 
 
-def test_what_never_ends_behind_a_body_is_refused(server):
-    """All of it would be kept."""
+def test_oversized_trailers_and_chunk_extensions_are_rejected(server):
+    """The server would otherwise buffer them without limit."""
     chunk = put_head("a", "Transfer-Encoding: chunked") + b"1\r\nx\r\n"
     assert b" 431 " in raw(server, chunk + b"0\r\n" + b"X: y\r\n" * 60_000)
     assert b" 431 " in raw(server, chunk + b"1;" + b"y" * 400_000)
@@ -241,8 +241,8 @@ def test_what_never_ends_behind_a_body_is_refused(server):
 @pytest.mark.parametrize(
     "behind", [b"GET /v1/keys/" + b"y" * 400_000, b"nonsense\r\n\r\n"], ids=["no end", "no HTTP"]
 )
-def test_what_comes_behind_a_whole_request_is_no_reason_to_refuse_it(server, behind):
-    """It is done, and nobody may hear that it was not."""
+def test_invalid_data_after_a_complete_request_does_not_reject_it(server, behind):
+    """The request is applied, so a 4xx response would mislead the client."""
     ahead = put_head("ahead", "Content-Length: 1") + b"1" + behind
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
@@ -254,9 +254,9 @@ def test_what_comes_behind_a_whole_request_is_no_reason_to_refuse_it(server, beh
     assert not answer.startswith(b"HTTP/1.1 4")
 
 
-def test_a_long_body_before_the_next_head_does_not_count_for_it(server, monkeypatch):
+def test_long_body_does_not_count_toward_the_next_requests_header_limit(server, monkeypatch):
     monkeypatch.setattr(protocol, "_MOST_HEAD_BYTES", 1000)
-    size = 5000  # which comes together with its head, and the beginning of the next one
+    size = 5000  # small enough to arrive in one read with its headers and the start of the next request
     ahead = put_head("long", f"Content-Length: {size}") + bytes(size) + b"GET /v1/keys/lo"
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
@@ -266,8 +266,8 @@ def test_a_long_body_before_the_next_head_does_not_count_for_it(server, monkeypa
         assert whole_answer(sock).startswith(b"HTTP/1.1 200 ")
 
 
-def test_a_client_that_would_rather_speak_another_protocol_loses_nothing(server):
-    """curl and Java offer HTTP/2 with their first request, whatever it is."""
+def test_body_is_kept_when_curl_offers_an_http2_upgrade(server):
+    """curl and Java offer an HTTP/2 upgrade on their first request, regardless of its method."""
     address = f"http://{server.clients}/v1/keys/offer"
     assert curl("--http2", "-X", "PUT", "-d", "red", address) == b""
     assert curl("--http2", address) == b"red"
@@ -278,7 +278,7 @@ def test_a_client_that_would_rather_speak_another_protocol_loses_nothing(server)
     [("Content-Length: 4", b"blue"), ("Transfer-Encoding: chunked", b"4\r\nblue\r\n0\r\n\r\n")],
     ids=["length", "chunks"],
 )
-def test_a_request_that_offers_another_protocol_is_read_as_any_other(server, length, body):
+def test_upgrade_request_is_parsed_like_any_other(server, length, body):
     offer = (
         "Connection: keep-alive, Upgrade, HTTP2-Settings",
         "Upgrade: h2c",
@@ -297,8 +297,8 @@ def test_a_request_that_offers_another_protocol_is_read_as_any_other(server, len
 
 
 @pytest.mark.parametrize("length", ["Content-Length: 4", "Transfer-Encoding: chunked"])
-def test_a_web_server_that_drops_a_body_stores_no_empty_value(server, length):
-    """uvicorn does, with httptools, if the request offers another protocol."""
+def test_empty_value_is_not_stored_when_the_asgi_server_drops_the_body(server, length):
+    """uvicorn with httptools drops the body of a request that offers a protocol upgrade."""
     app = App(server.raft, server.fsm, gateway=server._app.gateway)
     config = uvicorn.Config(app, http="httptools", ws="none", lifespan="off", log_config=None)
     web = uvicorn.Server(config)
@@ -315,7 +315,7 @@ def test_a_web_server_that_drops_a_body_stores_no_empty_value(server, length):
     assert ask(server, "GET", "/v1/keys/dropped").status == 404
 
 
-def test_requests_that_are_sent_ahead_are_answered_in_order(server):
+def test_pipelined_requests_get_responses_in_order(server):
     ahead = put_head("ahead", "Content-Length: 1") + b"1"
     ahead += b"GET /v1/keys/ahead HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
     host, port = server.clients.rsplit(":", 1)
@@ -334,10 +334,10 @@ limit_max_requests backlog timeout_keep_alive timeout_notify timeout_graceful_sh
 ssl_certfile ssl_keyfile_password ssl_version ssl_cert_reqs ssl_ca_certs ssl_ciphers headers factory
 h11_max_incomplete_event_size
 """
-"""Arguments of its ``Config``: the oldest version that setup.cfg allows, as another package may have it pinned."""
+"""The ``Config`` arguments of the oldest uvicorn that setup.cfg allows, which another package may pin."""
 
 
-def test_the_oldest_uvicorn_that_may_be_installed_will_do(server, monkeypatch):
+def test_server_uses_only_options_of_the_oldest_supported_uvicorn(server, monkeypatch):
     asked_for = set()
 
     class Config(uvicorn.Config):
@@ -355,7 +355,7 @@ def test_the_oldest_uvicorn_that_may_be_installed_will_do(server, monkeypatch):
 
 
 class EventSource:
-    """Reads events as a browser does, and remembers the last id."""
+    """A reader of server-sent events that tracks the last event id, as a browser does."""
 
     def __init__(self, server, prefix, last_event_id=""):
         host, port = server.clients.rsplit(":", 1)
@@ -385,7 +385,7 @@ class EventSource:
 
 
 def follow(source, table, until):
-    """Do what events say until ``until`` is there."""
+    """Apply events to ``table`` until it contains the key-value pair ``until``."""
     while table.get(until[0]) != until[1]:
         event = source.next()
         if event["whole"]:
@@ -395,7 +395,7 @@ def follow(source, table, until):
             table.pop(key, None)
 
 
-def test_a_watch_goes_on_at_another_member(servers):
+def test_watch_resumes_at_another_member(servers):
     first, second = servers[:2]
     ask(first, "PUT", "/v1/keys/w/a", b"1")
     source, table = EventSource(first, "w/"), {}
@@ -421,7 +421,7 @@ def test_a_watch_goes_on_at_another_member(servers):
     assert table == {"w/b": "2", "w/c": "3", "w/d": "4"}
 
 
-def test_an_event_id_of_another_history_brings_the_whole_state(server):
+def test_event_id_from_another_history_yields_a_full_snapshot(server):
     ask(server, "PUT", "/v1/keys/h/a", b"1")
     source = EventSource(server, "h/")
     follow(source, {}, ("h/a", "1"))
@@ -431,7 +431,7 @@ def test_an_event_id_of_another_history_brings_the_whole_state(server):
 
     for id, keys in (
         (source.last_event_id, ["h/b"]),
-        (str(index), ["h/b"]),  # as older clients keep it
+        (str(index), ["h/b"]),  # the format that older clients use
         (encode_cursor(Cursor(index, history % 7 + 1)), ["h/a", "h/b"]),
     ):
         source = EventSource(server, "h/", id)
@@ -441,7 +441,7 @@ def test_an_event_id_of_another_history_brings_the_whole_state(server):
         assert event["whole"] == event.get("anew", False) == (len(keys) == 2)
 
 
-def test_a_watch_of_what_a_stopped_member_lacks_is_not_flooded(tmp_path, monkeypatch):
+def test_watch_ahead_of_a_stopped_member_is_not_flooded_with_keepalives(tmp_path, monkeypatch):
     monkeypatch.setattr(watching, "_AGAIN_SECONDS", 3600.0)
     with running(tmp_path, 1) as (server,):
         eventually(lambda: server.raft.leader_id, "it leads")
@@ -452,12 +452,12 @@ def test_a_watch_of_what_a_stopped_member_lacks_is_not_flooded(tmp_path, monkeyp
         for _ in range(3):
             assert ask(server, "GET", "/v1/health").status == 503
         source.sock.settimeout(0.0)
-        with pytest.raises(BlockingIOError):  # nothing more has come
+        with pytest.raises(BlockingIOError):  # no more data has arrived
             source.sock.recv(1)
         source.close()
 
 
-def test_a_large_state_comes_in_pieces_of_which_only_the_last_can_be_resumed(server):
+def test_large_snapshot_is_chunked_and_only_the_last_chunk_is_resumable(server):
     value = b"x" * 50_000
     for number in range(5):
         ask(server, "PUT", f"/v1/keys/pieces/{number}", value)
@@ -473,12 +473,12 @@ def test_a_large_state_comes_in_pieces_of_which_only_the_last_can_be_resumed(ser
     assert sum(len(event["puts"]) for event in events) == 5
 
 
-def test_watches_that_share_an_event_get_all_of_its_pieces(server):
+def test_watches_that_share_an_event_receive_all_of_its_chunks(server):
     sources, tables = [EventSource(server, "shared/") for _ in range(3)], [{}, {}, {}]
     ask(server, "PUT", "/v1/keys/shared/a", b"0")
     for source, table in zip(sources, tables, strict=True):
         follow(source, table, ("shared/a", "0"))
-    # So many small keys take two pieces that are shorter together than one may be.
+    # This many small keys need two chunks, although their total size is below the limit for one.
     many = {f"shared/{number}": b"1" for number in range(1000)}
     assert ask(server, "POST", "/v1/apply", commands.write(many)).status == 200
     for source, table in zip(sources, tables, strict=True):
@@ -487,8 +487,8 @@ def test_watches_that_share_an_event_get_all_of_its_pieces(server):
         source.close()
 
 
-def test_many_who_need_the_whole_state_at_once_share_it(server, monkeypatch):
-    """After a restart all do, and each copy has an entry for every key."""
+def test_concurrent_watches_share_one_full_snapshot(server, monkeypatch):
+    """After a restart every watch needs a snapshot, and each copy has an entry for every key."""
     monkeypatch.setattr(watching, "_PAUSE_EACH_KEY", 0.1)
     ask(server, "PUT", "/v1/keys/whole/a", b"0")
     store, copies = server.fsm.fsm, []
@@ -534,7 +534,7 @@ def test_many_who_need_the_whole_state_at_once_share_it(server, monkeypatch):
 
 
 @pytest.mark.parametrize("most_shared", [0, 1 << 20])
-def test_who_reads_the_whole_state_together_gets_all_of_it(server, monkeypatch, most_shared):
+def test_concurrent_readers_each_receive_the_complete_snapshot(server, monkeypatch, most_shared):
     monkeypatch.setattr(watching, "_MOST_SHARED_BYTES", most_shared)
     keys = {f"together/{most_shared}/{number}": bytes(20_000) for number in range(12)}
     assert ask(server, "POST", "/v1/apply", commands.write(keys)).status == 200
@@ -552,8 +552,8 @@ def test_who_reads_the_whole_state_together_gets_all_of_it(server, monkeypatch, 
 
 
 @pytest.mark.parametrize("hangs_up", [True, False])
-def test_a_stream_that_ends_cancels_nothing_around_it(server, hangs_up):
-    """The application may be mounted in another one, which has something to do afterwards."""
+def test_ending_a_stream_does_not_cancel_the_enclosing_task(server, hangs_up):
+    """The ASGI application may be mounted in another one that has work to do after the request."""
     _, session, _ = unpack(ask(server, "POST", "/v1/sessions?ttl=60").body)
     begun = asyncio.Event()
 
@@ -583,10 +583,10 @@ def test_a_stream_that_ends_cancels_nothing_around_it(server, hangs_up):
     assert asyncio.run(asyncio.wait_for(main(), PATIENCE)) == 0
 
 
-# ── many at once ──
+# ── concurrency ──
 
 
-def test_more_watches_and_connections_than_there_is_room_for_are_told_to_go_elsewhere(server, monkeypatch):
+def test_excess_watches_and_connections_are_rejected_with_503(server, monkeypatch):
     monkeypatch.setattr(watching, "MOST_WATCHES", 30)
     monkeypatch.setattr(protocol, "MOST_CONNECTIONS", 60)
     sources = [EventSource(server, "many/") for _ in range(30)]
@@ -609,8 +609,8 @@ def test_more_watches_and_connections_than_there_is_room_for_are_told_to_go_else
             source.close()
 
 
-def test_clients_leave_the_server_files_to_open(server, monkeypatch):
-    """Without any it accepts nobody, and says so to nobody."""
+def test_connections_are_rejected_before_file_descriptors_run_out(server, monkeypatch):
+    """Without file descriptors, the server could neither accept a connection nor tell the client why."""
     monkeypatch.setattr(resource, "getrlimit", lambda what: (8, 8))
     refused = ask(server, "GET", "/v1/keys")
     assert (refused.status, refused.headers["connection"]) == (503, "close")
@@ -618,8 +618,10 @@ def test_clients_leave_the_server_files_to_open(server, monkeypatch):
     assert ask(server, "GET", "/v1/keys").status == 200
 
 
-def test_a_crowd_that_asks_how_the_cluster_is_makes_nobody_seem_ill(servers, server):
-    """Members take few questions at a time; and all clients ask at once when a member has come or gone."""
+def test_concurrent_status_requests_do_not_make_members_appear_unreachable(servers, server):
+    """Members limit concurrent RPCs, and all clients request the member list at once after a membership
+    change.
+    """
 
     async def main():
         return await asyncio.gather(*(_everybody(server._app.gateway) for _ in range(100)))
@@ -628,7 +630,7 @@ def test_a_crowd_that_asks_how_the_cluster_is_makes_nobody_seem_ill(servers, ser
         assert [one.get("clients") for one in members] == [one.clients for one in servers]
 
 
-def test_who_reads_nothing_is_cut_off(server, monkeypatch):
+def test_client_that_stops_reading_is_disconnected(server, monkeypatch):
     monkeypatch.setattr(protocol, "_STALLED_SECONDS", 0.1)
     ask(server, "PUT", "/v1/keys/slow", bytes(900_000))
     host, port = server.clients.rsplit(":", 1)
@@ -650,8 +652,10 @@ def test_who_reads_nothing_is_cut_off(server, monkeypatch):
     [("GET /v1/keys", b" 200 ", b"\r\n"), ("PUT /v1/nothing", b" 404 ", b"the body")],
     ids=["an empty line", "a body that was refused"],
 )
-def test_who_says_nothing_more_is_cut_off_whatever_came_last(server, monkeypatch, request_line, answer, late):
-    """His machine may be gone without a word, and nobody would ever notice."""
+def test_idle_client_is_disconnected_regardless_of_its_last_bytes(
+    server, monkeypatch, request_line, answer, late
+):
+    """The client's machine may vanish without closing the connection, which would then stay open forever."""
     monkeypatch.setattr(server._http.config, "timeout_keep_alive", 0.2)
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
@@ -660,7 +664,7 @@ def test_who_says_nothing_more_is_cut_off_whatever_came_last(server, monkeypatch
             f"{request_line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n".encode()
         )
         assert answer in whole_answer(sock)
-        with suppress(ConnectionError):  # on a slow machine it was cut off before
+        with suppress(ConnectionError):  # on a slow machine the connection is already closed
             sock.sendall(late)
             while sock.recv(65536):
                 pass
@@ -670,8 +674,8 @@ def open_connections(server):
     return list(server._http.server_state.connections)
 
 
-def test_answers_leave_at_once(server):
-    """A body that waits for the headers' acknowledgement comes 40 ms late."""
+def test_accepted_sockets_disable_nagles_algorithm(server):
+    """A body that waits for the ACK of the headers arrives 40 ms late."""
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), PATIENCE):
         eventually(lambda: server._http.server_state.connections, "it is accepted")

@@ -1,4 +1,4 @@
-"""Servers that join, lose their disk, and who may come in."""
+"""Tests for joining a cluster, rejoining after disk loss, and client authentication."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def member(root, id, join, port):
 
 
 @pytest.mark.parametrize("port", ["clients", "members"])
-def test_a_server_joins_and_comes_back_with_and_without_its_disk(tmp_path, port):
+def test_server_joins_and_rejoins_with_and_without_its_disk(tmp_path, port):
     with running(tmp_path, 1) as (first,):
         assert ask(first, "PUT", "/v1/keys/a", b"1").status == 204
         where = first.clients if port == "clients" else first.raft.status().address
@@ -45,7 +45,7 @@ def test_a_server_joins_and_comes_back_with_and_without_its_disk(tmp_path, port)
 
 
 @pytest.mark.parametrize("port", ["clients", "members"])
-def test_a_directory_of_another_cluster_is_named_to_who_wants_to_join(tmp_path, caplog, port):
+def test_joining_with_a_data_directory_of_another_cluster_is_reported(tmp_path, caplog, port):
     (own,) = free_ports(1)
     with running(tmp_path / "old", 1) as (old,):
         assert ask(old, "PUT", "/v1/keys/a", b"old").status == 204
@@ -70,8 +70,8 @@ def test_a_directory_of_another_cluster_is_named_to_who_wants_to_join(tmp_path, 
             eventually(lambda: "of a cluster that does not include 'n2'" in caplog.text, "it says so")
 
 
-def test_an_id_that_was_typed_twice_takes_nobodys_place(tmp_path):
-    """The line of the second server was copied for the third."""
+def test_joining_with_a_duplicate_id_does_not_replace_the_member(tmp_path):
+    """This happens when the second server's command line is copied for the third."""
     with running(tmp_path, 1) as (first,):
         second_at, third_at = free_ports(2)
         with member(tmp_path, "n2", first.clients, second_at) as second:
@@ -85,8 +85,11 @@ def test_an_id_that_was_typed_twice_takes_nobodys_place(tmp_path):
 
 
 @pytest.mark.parametrize("is_leader", [True, False], ids=["of the leader", "of a follower"])
-def test_a_line_that_was_copied_takes_nobody_out(tmp_path, is_leader):
-    """With --advertise it has the address, too: the leader would remove itself, and a follower come back for ever."""
+def test_joining_with_a_copied_id_and_address_does_not_remove_the_member(tmp_path, is_leader):
+    """A copied ``--advertise`` duplicates the address too.
+
+    Without the check, the leader would remove itself, and a follower would rejoin endlessly.
+    """
     with running(tmp_path, 2) as servers:
         leader = servers[0].raft.wait_for_leader(PATIENCE).id
         first = next(one for one in servers if (one.raft.status().id == leader) is is_leader)
@@ -108,7 +111,7 @@ def test_a_line_that_was_copied_takes_nobody_out(tmp_path, is_leader):
 
 
 @pytest.mark.parametrize("port", ["clients", "members"])
-def test_a_server_joins_with_its_certificate_at_either_port(tmp_path, port):
+def test_server_joins_over_tls_through_either_port(tmp_path, port):
     tls = make_tls(tmp_path, "cluster")
     (own,) = free_ports(1)
     with running(tmp_path, 1, tls=tls) as (first,):
@@ -125,8 +128,8 @@ def test_a_server_joins_with_its_certificate_at_either_port(tmp_path, port):
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
 
 
-def test_who_joined_at_the_port_for_clients_does_not_fill_the_log_there(tmp_path, caplog):
-    """A connection between members is made anew for ever."""
+def test_joining_through_the_client_port_leaves_no_grpc_connection_to_it(tmp_path, caplog):
+    """The transport would reconnect forever and fill the other server's log with HTTP errors."""
     (own,) = free_ports(1)
     with running(tmp_path, 1) as (first,), member(tmp_path, "n2", first.clients, own) as second:
         eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
@@ -134,17 +137,17 @@ def test_who_joined_at_the_port_for_clients_does_not_fill_the_log_there(tmp_path
     assert "Invalid HTTP" not in caplog.text
 
 
-def test_who_joins_under_a_name_that_the_server_does_not_know_hears_so(tmp_path, caplog):
+def test_joining_through_an_unknown_host_name_reports_the_name(tmp_path, caplog):
     (own,) = free_ports(1)
     with running(tmp_path, 1) as (first,):
-        name = first.clients.replace("127.0.0.1", "127.1")  # the system knows it
+        name = first.clients.replace("127.0.0.1", "127.1")  # resolves to the loopback address
         with member(tmp_path, "n2", name, own) as second:
             eventually(lambda: "failed to join" in str(second._not_joined), "it says so")
             assert f"unknown host '{name}'" in second._not_joined
     assert "Invalid HTTP" not in caplog.text
 
 
-def test_who_joins_at_a_port_that_wants_a_token_hears_of_the_one_that_does_not(tmp_path):
+def test_joining_through_a_port_that_needs_a_token_suggests_the_member_port(tmp_path):
     (own,) = free_ports(1)
     with running(tmp_path, 1, rights=rights(("ann", "admin"))) as (first,):
         with member(tmp_path, "n2", first.clients, own) as second:
@@ -154,7 +157,7 @@ def test_who_joins_at_a_port_that_wants_a_token_hears_of_the_one_that_does_not(t
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
 
 
-def test_a_container_that_comes_back_under_another_name_hears_whose_place_it_has(tmp_path):
+def test_joining_with_a_new_id_at_a_members_address_names_that_member(tmp_path):
     (own,) = free_ports(1)
     with running(tmp_path, 2) as (first, _):
         where = first.raft.status().address
@@ -165,7 +168,7 @@ def test_a_container_that_comes_back_under_another_name_hears_whose_place_it_has
             assert "call remove_server('4f2a') first" in str(renamed._not_joined)
 
 
-def test_who_asks_a_program_that_is_no_server_for_clients_goes_on_asking(tmp_path):
+def test_join_is_retried_after_an_unexpected_response(tmp_path):
     with running(tmp_path, 1) as (first,):
         first.raft.answer_with(lambda question: b"5")
         (own,) = free_ports(1)
@@ -175,22 +178,22 @@ def test_who_asks_a_program_that_is_no_server_for_clients_goes_on_asking(tmp_pat
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
 
 
-def test_nobody_joins_itself(tmp_path):
+def test_server_cannot_join_through_its_own_address(tmp_path):
     with pytest.raises(ConfigError, match="is this server's own address"):
         member(tmp_path, "n1", "127.0.0.1:7000", 7000)
 
 
-def test_an_address_with_a_slip_in_it_is_called_as_it_was_given(tmp_path):
+def test_invalid_address_is_quoted_as_given(tmp_path):
     with pytest.raises(ConfigError, match="^address='127.0.0.1:x' is not host:port"):
         member(tmp_path, "n1", "127.0.0.1:7000", "x")
 
 
-def test_nobody_asks_for_long_at_a_host_that_cannot_be(tmp_path):
+def test_invalid_join_host_name_is_rejected_immediately(tmp_path):
     with pytest.raises(ConfigError, match="'db..example' is not a valid host name"):
         member(tmp_path, "n1", "db..example:7000", 7000)
 
 
-def test_who_waits_to_be_taken_in_says_for_whom_and_why(tmp_path):
+def test_server_waiting_to_join_reports_the_target_and_the_error(tmp_path):
     nobody, own = free_ports(2)
     with member(tmp_path, "n2", f"127.0.0.1:{nobody}", own) as server:
 
@@ -211,7 +214,7 @@ def test_who_waits_to_be_taken_in_says_for_whom_and_why(tmp_path):
             assert "this server has no cluster configuration: use --members to create" in answer.json["error"]
 
 
-def test_members_are_changed_from_any_member(tmp_path):
+def test_membership_can_be_changed_through_any_member(tmp_path):
     with running(tmp_path, 2) as (first, second):
         eventually(lambda: first.raft.leader_id and second.raft.leader_id, "both know their leader")
         follower = first if first.raft.leader_id != "n1" else second
@@ -222,7 +225,7 @@ def test_members_are_changed_from_any_member(tmp_path):
         leader = first.raft.leader_id
         nobody = follower._app.gateway.change("add", "half a character \udc80", "127.0.0.1:1")
         assert isinstance(nobody.exception(PATIENCE), ConfigError)
-        assert ask(follower, "POST", f"/v1/members/{leader}/lead").status == 204  # it does already
+        assert ask(follower, "POST", f"/v1/members/{leader}/lead").status == 204  # already the leader
         assert ask(follower, "PUT", f"/v1/members/{id}", b"").status == 204
         eventually(lambda: follower.raft.status().configuration.is_voter(id), "it votes again")
 
@@ -231,7 +234,7 @@ def test_the_released_names_are_aliases():
     assert (Guard, Rights) == (Authorizer, AccessList)
 
 
-def test_a_port_for_the_network_needs_a_guard(tmp_path):
+def test_non_loopback_client_port_requires_authentication(tmp_path):
     for clients in ("0.0.0.0:0", "10.0.0.1:7100", ":7100"):
         with pytest.raises(ConfigError, match="anyone on the network"):
             Server(tmp_path, id="n1", clients=clients)
@@ -247,20 +250,20 @@ def test_a_port_for_the_network_needs_a_guard(tmp_path):
         ({"hosts": [None]}, "list of host names"),
     ],
 )
-def test_what_is_no_answer_to_who_may_come_in_is_refused(tmp_path, options, text):
+def test_invalid_authentication_options_are_rejected(tmp_path, options, text):
     with pytest.raises(ConfigError, match=text):
         Server(tmp_path, id="n1", clients="0.0.0.0:0", **options)
 
 
 @pytest.mark.parametrize("hosts", ["db2.example", ["DB2.example:7100", "db3.example"]])
-def test_names_of_a_server_may_be_one_text_and_have_a_port(hosts):
+def test_hosts_may_be_a_single_string_and_include_ports(hosts):
     guard = Guard(hosts)
     for host in ("db2.example", "db2.example.:80", "[::1]:7100", "::1", "127.0.0.1:7100"):
         request = Request({"method": "GET", "path": "/", "headers": [(b"host", host.encode())]}, None, None)
         guard.check(request, None)
 
 
-def test_clients_may_use_the_name_that_they_are_told(tmp_path):
+def test_advertised_host_name_is_an_allowed_host(tmp_path):
     (port,) = free_ports(1)
     places = {"address": f"127.0.0.1:{port}", "advertise": f"db1.example:{port}", "clients": "0.0.0.0:0"}
     with Server(tmp_path, id="n1", rights=rights(("ann", "read")), **places) as server:
@@ -274,7 +277,7 @@ def rights(*tokens):
     return Rights([(name, right, hashlib.sha256(name.encode()).hexdigest()) for name, right in tokens])
 
 
-def test_tokens_give_rights(tmp_path):
+def test_tokens_grant_their_listed_rights(tmp_path):
     allowed = rights(("ann", "read"), ("bob", "write"), ("größe", "write"), ("à", "write"), ("cyd", "admin"))
     with running(tmp_path, 1, rights=allowed) as (server,):
         requests = [("GET", "/v1/keys"), ("PUT", "/v1/keys/a"), ("DELETE", "/v1/members/n9")]
@@ -294,14 +297,14 @@ def test_tokens_give_rights(tmp_path):
             200,
             204,
             403,
-        ]  # its last byte is a blank in Latin-1
+        ]  # the token's last byte is a non-breaking space in Latin-1
         assert statuses(Authorization="Bearer cyd") == [200, 204, 404]
-        assert ask(server, "GET", "/v1/health").status == 200  # for whoever balances the load
+        assert ask(server, "GET", "/v1/health").status == 200  # load balancers need no token
 
 
 @pytest.mark.parametrize("typed", [b"", b"\n"], ids=["printf", "echo"])
-def test_nobody_comes_in_without_a_token_though_its_variable_was_not_set(tmp_path, typed):
-    """Neither where `printf %s "$TOKEN" | sha256sum` made the token file, nor where a client sends it."""
+def test_empty_token_is_rejected_even_if_its_hash_is_listed(tmp_path, typed):
+    """An unset ``$TOKEN`` yields an empty token both in the token file and in the client's request."""
     nothing = Rights([("ann", "admin", hashlib.sha256(typed).hexdigest())])
     with running(tmp_path, 1, rights=nothing) as (server,):
         for header in ("Bearer", "Bearer ", "bearer  "):
@@ -311,19 +314,19 @@ def test_nobody_comes_in_without_a_token_though_its_variable_was_not_set(tmp_pat
 
 
 @pytest.mark.parametrize("tokens", ["ann", [("ann", "read")], [("ann", "read", b"secret")]])
-def test_rights_of_another_form_are_refused_and_not_shown(tokens):
+def test_malformed_access_list_is_rejected_without_revealing_tokens(tokens):
     with pytest.raises(ConfigError, match=r"\(name, rights, sha256 of the token\)") as refused:
         Rights(tokens)
     assert "secret" not in str(refused.value)
 
 
-def test_a_token_file_is_read_or_says_what_is_wrong(tmp_path):
+def test_token_file_is_parsed_or_rejected_with_a_reason(tmp_path):
     file = tmp_path / "tokens"
     digest = hashlib.sha256(b"secret").hexdigest()
     file.write_text(f"# who may what\nann read,write {digest.upper()}  # the job\n\n")
     assert Rights.load(file).level_of("secret") == 1
     assert Rights.load(file).level_of("Secret") is None
-    for encoding in ("utf-8-sig", "utf-16"):  # as Windows saves it
+    for encoding in ("utf-8-sig", "utf-16"):  # encodings that Windows editors use
         file.write_text(f"ann write {digest}\r\n", encoding=encoding)
         assert Rights.load(file).mark == Rights([("ann", "write", digest)]).mark
     for text, why in {
@@ -342,8 +345,8 @@ def test_a_token_file_is_read_or_says_what_is_wrong(tmp_path):
 @pytest.mark.parametrize(
     "line", ["ann secret read", "secret admin ann", "read ann secret", "admin secret ann"]
 )
-def test_a_token_that_stands_in_the_wrong_place_is_not_shown(tmp_path, line):
-    """Whoever may read sees what is wrong with the file; and once it is right, the token counts."""
+def test_token_in_the_wrong_field_is_not_revealed(tmp_path, line):
+    """Any client with read access sees the error, and the token becomes valid once the file is fixed."""
     file = tmp_path / "tokens"
     file.write_text(f"# who may what\n{line}\n")
     for load in (lambda: Rights.load(file), lambda: Rights([line.split()])):
@@ -354,7 +357,7 @@ def test_a_token_that_stands_in_the_wrong_place_is_not_shown(tmp_path, line):
         Rights.load(file)
 
 
-def test_with_certificates_only_those_come_in_who_have_one(tmp_path):
+def test_mutual_tls_rejects_clients_without_a_certificate(tmp_path):
     tls = make_tls(tmp_path, "cluster")
     ca = tmp_path / "trusted.pem"
     ca.write_bytes(tls.ca)
@@ -375,8 +378,8 @@ def test_with_certificates_only_those_come_in_who_have_one(tmp_path):
         friend.close()
 
 
-def test_a_question_that_was_not_even_sent_makes_nobody_dead(tmp_path, monkeypatch):
-    """A server asks only so many at a time, and an id that was typed twice would take the place of its owner."""
+def test_unsent_probe_does_not_count_as_proof_that_a_member_is_down(tmp_path, monkeypatch):
+    """A server limits its concurrent RPCs. At that limit, a duplicate id must not replace the running member."""
     with running(tmp_path, size=3) as servers:
         leads = servers[0].raft.wait_for_leader(PATIENCE).id
         leader, other, _ = sorted(
@@ -397,7 +400,7 @@ def test_a_question_that_was_not_even_sent_makes_nobody_dead(tmp_path, monkeypat
         assert leader.get_configuration().index == before
 
 
-def test_who_is_put_in_its_own_place_hears_that_the_server_ends_meanwhile(tmp_path, monkeypatch):
+def test_rejoin_reports_shutdown_while_the_member_is_being_re_added(tmp_path, monkeypatch):
     with running(tmp_path, size=2) as servers:
         leads = servers[0].raft.wait_for_leader(PATIENCE).id
         leader, other = sorted(

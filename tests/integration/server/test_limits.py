@@ -1,4 +1,4 @@
-"""More than a server takes is refused at once, and nothing of it was done."""
+"""Tests that an overloaded server rejects requests immediately and does not apply them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.threads import in_thread
 
 
 class Stuck(Store):
-    """Takes commands once it is let go."""
+    """A store that blocks in ``apply_batch`` until the test releases it."""
 
     def __init__(self):
         super().__init__()
@@ -25,7 +25,7 @@ class Stuck(Store):
         return super().apply_batch(logs)
 
 
-def test_who_comes_when_the_queue_is_full_hears_so_at_once(tmp_path):
+def test_write_is_rejected_immediately_when_the_queue_is_full(tmp_path):
     store, members = Stuck(), {"n1": f"127.0.0.1:{free_ports(1)[0]}"}
     few = replace(config(1.0), max_proposals=1, max_uncommitted_entries=1)
     with Server(

@@ -1,4 +1,4 @@
-"""A member that joined, and lost its disk: its line, with --join, is the same as before."""
+"""Tests for a member that loses its disk and restarts with the same ``--join`` command line."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from tests.support.http_clusters import ask
 from tests.support.ports import free_ports
 
 
-def test_who_has_forgotten_what_it_acknowledged_helps_nobody_to_lead_without_it(tmp_path):
-    """Two of three have a write.  One of them is down, and the other one comes back with an empty disk."""
+def test_wiped_member_does_not_elect_a_leader_missing_acknowledged_writes(tmp_path):
+    """Two of three members have a write. The first is down, and the second restarts with an empty disk."""
     ids = ("n1", "n2", "n3")
     members = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(3), strict=True)}
     usual = {"clients": "127.0.0.1:0", "config": config(0.3)}
@@ -46,7 +46,7 @@ def test_who_has_forgotten_what_it_acknowledged_helps_nobody_to_lead_without_it(
         assert ask(again, "GET", "/v1/keys/a").body == b"acknowledged"
 
 
-def test_the_only_other_voter_has_everything_and_leads_again(tmp_path):
+def test_wiped_member_of_a_two_voter_cluster_rejoins_and_catches_up(tmp_path):
     ids = ("n1", "n2")
     members = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(2), strict=True)}
     usual = {"clients": "127.0.0.1:0", "config": config(0.3)}

@@ -1,4 +1,4 @@
-"""``/metrics`` and the collector, and that dashboard and alerts ask for nothing that does not exist."""
+"""Tests for ``/metrics``, the Prometheus collector, and the metric names in the dashboard and alert rules."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def value(found, name, **labels):
 
 
 def exported():
-    """Every name that a query may use."""
+    """Yield the name of every exported time series."""
     for metric in (*METRICS, *STATUS_METRICS, *SERVER_METRICS):
         ends = ("_bucket", "_sum", "_count") if metric.kind == HISTOGRAM else ("",)
         yield from (f"pyraft_{metric.name}{end}" for end in ends)
 
 
-def test_prometheus_reads_every_name_of_the_tables(servers):
+def test_metrics_route_exports_every_declared_metric(servers):
     leader = next(one for one in servers if one.raft.leader_id == one.raft.status().id)
     ask(leader, "PUT", "/v1/keys/a%20b", b"12")
     ask(leader, "GET", "/v1/keys/none")
@@ -65,7 +65,7 @@ def test_prometheus_reads_every_name_of_the_tables(servers):
     eventually(lambda: value(samples(leader), "pyraft_peer_behind_entries", peer=peer) == 0, "it has all")
 
 
-def test_what_clients_had_to_repeat_or_lost_is_counted(servers):
+def test_retries_ended_sessions_and_restarted_watches_are_counted(servers):
     server = servers[0]
     before = samples(server)
 
@@ -86,13 +86,14 @@ def test_what_clients_had_to_repeat_or_lost_is_counted(servers):
 
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as watch:
-        watch.sendall(b"GET /v1/watch?after=4711 HTTP/1.1\r\nHost: localhost\r\n\r\n")  # of another cluster
+        # A cursor from another cluster.
+        watch.sendall(b"GET /v1/watch?after=4711 HTTP/1.1\r\nHost: localhost\r\n\r\n")
         eventually(lambda: grown("pyraft_watches_restarted_total") == 1, "it got all anew")
         assert grown("pyraft_watchers") == 1
     eventually(lambda: grown("pyraft_watchers") == 0, "it is gone")
 
 
-def test_a_histogram_is_the_same_in_both_places(servers):
+def test_collector_histogram_matches_raft_metrics(servers):
     registry = CollectorRegistry()
     registry.register(collector(*(server.raft for server in servers)))
     for server in servers:
@@ -101,13 +102,13 @@ def test_a_histogram_is_the_same_in_both_places(servers):
         upto = registry.get_sample_value(f"pyraft_{name}_bucket", {"server": id, "le": "50"})
         assert upto == numbers[f"{name}_le_50"] > 0
         assert quantile(numbers, name, 0.5) is not None
-    with pytest.raises(ValueError, match="Duplicated"):  # Prometheus would refuse the text
+    with pytest.raises(ValueError, match="Duplicated"):  # Prometheus would reject the output
         registry.register(collector(servers[0].raft))
     assert not [family for family in REGISTRY.collect() if family.name.startswith("pyraft")]
 
 
-def test_requests_are_counted_while_others_read_the_numbers():
-    """Clients in the server's own process have loops of their own, on their threads."""
+def test_requests_can_be_counted_during_a_scrape():
+    """In-process clients run their own event loops, so they count requests from other threads."""
     requests = Requests(ThreadRuntime().lock())
 
     class Code(int):
@@ -128,7 +129,7 @@ def queries():
     yield from re.findall(r"expr: (.+)", (DOCS / "alerts.yml").read_text(encoding="utf-8"))
 
 
-def test_dashboard_and_alerts_ask_for_what_there_is():
+def test_dashboard_and_alerts_use_only_exported_metrics():
     asked = {name for query in queries() for name in re.findall(r"\bpyraft_\w+", query)}
     assert len(asked) > 15
     assert asked <= set(exported())

@@ -1,4 +1,4 @@
-"""Every way into a cluster rejects values beyond the limits before they reach the log."""
+"""Tests that every route rejects values beyond the limits before they reach the log."""
 
 from decimal import Decimal
 

@@ -1,4 +1,4 @@
-"""Who decides that a client is silent, under the simulator's faults."""
+"""Tests for session expiry under simulated faults."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout
 PATIENT = Config(heartbeat_timeout=2.0, election_timeout=2.0, leader_lease_timeout=2.0)
 TTL = 2.0
 BELIEF = 0.95
-"""The part of its ttl for which a client that was answered relies on its session."""
+"""The fraction of the TTL for which a client relies on its session after a successful request."""
 
 
 class Story:
-    """A cluster whose members have gateways, and clients that remember what they were told.
+    """A simulated cluster with a gateway per member, which records how long clients rely on their sessions.
 
     Attributes:
-        ends: by session, when the first server applied its end, and the entry that said so.
-        believed: by session, until when its client was told that it lives.
+        ends: For each ended session, the time when a server first applied the end, and the log entry.
+        believed: For each session, the time until which its client relies on it.
     """
 
     def __init__(self, size, seed, config):
@@ -45,7 +45,9 @@ class Story:
         return gateway
 
     def open_all(self):
-        """Let every server take questions of others, and judge if it leads."""
+        """Create a gateway on every running server, so that it handles forwarded requests and expires
+        sessions.
+        """
         for server in self.cluster.servers.values():
             if server.is_serving:
                 self.gateway(server)
@@ -58,7 +60,9 @@ class Story:
         return self.wait(self.gateway().open_session(ttl)).id
 
     def ask(self, session, server=None, ttl=TTL, what=(), timeout=5.0):
-        """Send a sign of life, or commands; what is answered is believed."""
+        """Send a keepalive or commands. On success, extend the time for which the client relies on the
+        session.
+        """
         sent = self.cluster.now
         future = self.gateway(server).do(session, *what, timeout=timeout)
 
@@ -77,7 +81,7 @@ class Story:
         return True
 
     def check(self):
-        """Nobody relied on a session that was over."""
+        """Assert that no session ended while its client still relied on it."""
         early = {id: (at, self.believed.get(id, 0)) for id, (at, _) in self.ends.items()}
         assert {id: times for id, times in early.items() if times[0] < times[1]} == {}
 
@@ -93,13 +97,13 @@ def story(size=3, seed=7, config=QUICK):
         story.check()
 
 
-def test_a_silent_client_loses_its_session_and_what_is_bound_to_it():
+def test_idle_session_expires_and_its_ephemeral_keys_are_deleted():
     with story() as told:
         session = told.open_session()
         for _ in range(4):
             told.cluster.run(TTL * 0.7)
             assert told.lives(session)
-        for number in range(1, 4):  # commands are signs of life, too
+        for number in range(1, 4):  # commands also count as keepalives
             told.cluster.run(TTL * 0.7)
             told.wait(told.ask(session, what=(number, number, [commands.write({"mine": b"1"}, bound=True)])))
         told.cluster.run(TTL * 0.7)
@@ -111,7 +115,7 @@ def test_a_silent_client_loses_its_session_and_what_is_bound_to_it():
         assert extensions.read_extension(entry) == extensions.End(session, entry.term)
 
 
-def test_an_old_leader_that_wakes_does_not_say_that_a_session_lives():
+def test_resumed_old_leader_does_not_confirm_an_expired_session():
     with story() as told:
         session = told.open_session()
         old = told.cluster.leader()
@@ -122,7 +126,7 @@ def test_an_old_leader_that_wakes_does_not_say_that_a_session_lives():
         assert not told.lives(session, old)
 
 
-def test_who_leads_again_begins_anew():
+def test_reelected_leader_restarts_session_timers():
     with story() as told:
         session = told.open_session()
         first = told.cluster.leader()
@@ -136,7 +140,7 @@ def test_who_leads_again_begins_anew():
         assert told.lives(session, first)
 
 
-def test_a_new_leader_denies_no_session_that_it_has_not_applied_yet():
+def test_new_leader_does_not_reject_a_session_that_it_has_not_applied_yet():
     with story() as told:
         old = told.cluster.leader()
         for server in told.cluster.servers.values():
@@ -146,7 +150,7 @@ def test_a_new_leader_denies_no_session_that_it_has_not_applied_yet():
         assert told.lives(session)
 
 
-def test_a_leader_that_stood_still_accuses_nobody():
+def test_paused_leader_does_not_expire_sessions_when_it_resumes():
     with story(size=1) as told:
         session = told.open_session()
         told.cluster.freeze("n1")
@@ -156,7 +160,7 @@ def test_a_leader_that_stood_still_accuses_nobody():
         assert told.lives(session)
 
 
-def test_clocks_that_leap_end_no_session():
+def test_clock_jumps_do_not_expire_sessions():
     with story() as told:
         session, silent = told.open_session(), told.open_session()
         for seconds in (3600, -7200, 86_400):
@@ -169,8 +173,8 @@ def test_clocks_that_leap_end_no_session():
         assert [*told.ends] == [silent]
 
 
-def test_no_session_ends_while_there_is_no_majority():
-    with story(size=2, config=PATIENT) as told:  # it leads on for longer than the ttl
+def test_sessions_do_not_expire_without_a_quorum():
+    with story(size=2, config=PATIENT) as told:  # the leader lease outlasts the TTL
         sessions = [told.open_session(0.5) for _ in range(3)]
         told.cluster.partition("n1", "n2")
         told.cluster.run(10)
@@ -179,12 +183,12 @@ def test_no_session_ends_while_there_is_no_majority():
         assert [told.lives(session) for session in sessions] == [True] * 3
 
 
-def test_a_session_that_a_backup_brings_back_while_it_is_ended_is_judged_anew():
+def test_session_restored_during_its_expiry_expires_again():
     with story() as told:
         session, leader = told.open_session(), told.cluster.leader()
         backup = io.BytesIO()
         told.wait(leader.raft.backup(backup))
-        leader.fsm_delay = 1.0  # so that the backup comes while the end is under way
+        leader.fsm_delay = 1.0  # makes the restore arrive while the expiry is in flight
         told.cluster.run_until(lambda: session in told.gateway(leader)._sessions._keeper._ending)
         backup.seek(0)
         told.wait(leader.raft.restore(backup))
@@ -195,12 +199,12 @@ def test_a_session_that_a_backup_brings_back_while_it_is_ended_is_judged_anew():
         assert not leader.fsm.is_open(session)
 
 
-def test_a_sign_crosses_the_end_of_its_session():
+def test_keepalive_that_races_with_expiry_reports_the_true_outcome():
     with story() as told:
-        told.cluster.leader().fsm_delay = 0.03  # so that some come while the end is under way
+        told.cluster.leader().fsm_delay = 0.03  # makes some keepalives arrive while the expiry is in flight
         opening = [told.gateway().open_session(TTL) for _ in range(150)]
         sessions = [told.wait(future).id for future in opening]
-        told.cluster.run(TTL - 0.05)  # all of them will be over at the same look
+        told.cluster.run(TTL - 0.05)  # all sessions will be due at the same expiry check
         signs = []
         for session in sessions:
             told.cluster.run(0.002)
@@ -212,7 +216,7 @@ def test_a_sign_crosses_the_end_of_its_session():
             assert alive == (session not in told.ends)
 
 
-def test_whoever_is_told_that_a_session_lives_can_rely_on_it():
+def test_confirmed_session_does_not_expire_early_under_faults():
     with story(seed=1) as told:
         cluster, rng, ttl = told.cluster, told.cluster.scheduler.random("clients"), 0.8
         for step in range(200):
@@ -236,6 +240,6 @@ def test_whoever_is_told_that_a_session_lives_can_rely_on_it():
             try:
                 told.ask(rng.choice(sessions), server, ttl, timeout=1.0)
             except RaftError:
-                pass  # it stopped meanwhile
+                pass  # the server has stopped
         assert len(told.ends) > 20
         assert len(told.believed) > 20

@@ -1,4 +1,4 @@
-"""What a client with a session sends over HTTP, to any member."""
+"""Tests for the HTTP routes of client sessions, on both the leader and a follower."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ def read(server, *reads, max_age=0.0, seen=0):
     return values(ask(server, "POST", "/v1/read", pack([1, max_age, seen, reads])))
 
 
-def test_commands_count_once_and_keep_their_order(server):
+def test_commands_are_applied_exactly_once_and_in_order(server):
     session = open_session(server)
     key = f"n{session}"
     for _ in range(3):
         assert values(do(server, session, 1, 1, commands.add(key), commands.add(key))) == [1, 2]
-    assert do(server, session, 4, 3, commands.add(key)).status == 503  # 3 is missing
+    assert do(server, session, 4, 3, commands.add(key)).status == 503  # sequence number 3 is missing
     assert values(do(server, session, 3, 3, commands.add(key))) == [3]
     assert values(ask(server, "POST", f"/v1/sessions/{session}")) == []
     assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 204
@@ -70,19 +70,19 @@ def test_commands_count_once_and_keep_their_order(server):
     assert read(server, ["get", key])[0][0] == b"3"
 
 
-def test_an_answer_for_which_there_is_no_memory_is_not_taken_for_a_refusal(server, monkeypatch):
+def test_response_over_the_memory_budget_is_not_reported_as_a_rejection(server, monkeypatch):
     ask(server, "DELETE", "/v1/keys/budget")
     session = open_session(server)
     assert do(server, session, 1, 1, commands.stock("budget", bytes(100_000))).status == 200
     order = pack([1, 2, 2, [commands.take("budget")]])
-    monkeypatch.setattr(server._app, "_budget", Budget(1000))  # others have the rest
+    monkeypatch.setattr(server._app, "_budget", Budget(1000))  # as if other requests held the rest
     assert ask(server, "POST", "/v1/keys/budget?add=5").body == b"5\n"
     assert ask(server, "POST", f"/v1/sessions/{session}", order).status == 504
     monkeypatch.undo()
     assert len(values(do(server, session, 2, 2, commands.take("budget")))[0][2]) == 100_000
 
 
-def test_everybody_says_where_the_leader_is(servers, server):
+def test_every_member_sends_the_leader_header(servers, server):
     leader = next(one for one in servers if one.raft.status().id == one.raft.leader_id)
     eventually(
         lambda: ask(server, "POST", "/v1/sessions/1").headers["pyraft-leader"] == leader.clients,
@@ -90,7 +90,7 @@ def test_everybody_says_where_the_leader_is(servers, server):
     )
 
 
-def test_many_reads_at_once(server):
+def test_one_request_carries_several_reads(server):
     session = open_session(server)
     name = f"r{session}"
     puts = [commands.write({f"{name}/{n}": b"%d" % n}) for n in range(3)]
@@ -120,7 +120,7 @@ def test_many_reads_at_once(server):
         read_answer(bad)
 
 
-def test_loans_are_told_to_their_client_only(server):
+def test_grants_are_returned_only_to_their_own_client(server):
     session = open_session(server, 30.000001)
     take = commands.take(f"loans{session}", 1)
     first, second = [ticket for ticket, *_ in values(do(server, session, 1, 1, take, take))]
@@ -134,7 +134,7 @@ def test_loans_are_told_to_their_client_only(server):
         assert read(server, ["loans", session, ttl, tickets]) == [found]
 
 
-def test_a_value_too_large_for_one_answer_comes_alone(server):
+def test_batch_of_large_reads_returns_only_the_first_value(server):
     session = open_session(server)
     values(do(server, session, 1, 1, commands.write({"large": bytes(3_000_000)})))
     assert [len(value) for value, _ in read(server, *[["get", "large"]] * 3)] == [3_000_000]
@@ -155,7 +155,7 @@ def events(server, session):
         connection.close()
 
 
-def test_news_of_what_is_lent(server):
+def test_notification_stream_reports_grants_and_session_end(server):
     first, second = open_session(server), open_session(server)
     name = f"news{first}"
     ((held, _, _, _),) = values(do(server, first, 1, 1, commands.take(name)))
@@ -179,7 +179,7 @@ def test_news_of_what_is_lent(server):
     assert ask(server, "GET", f"/v1/sessions/{first}/news").status == 410
 
 
-def test_a_session_of_the_same_id_in_another_cluster_is_not_this_one(server):
+def test_session_with_the_same_id_from_another_cluster_is_rejected(server):
     ours, theirs = 30.0000001, 30.0000002
     session = open_session(server, ours)
     write = commands.add(f"other{session}")
@@ -195,7 +195,7 @@ def test_a_session_of_the_same_id_in_another_cluster_is_not_this_one(server):
     assert ask(server, "DELETE", f"/v1/sessions/{session}?ttl={ours}").status == 204
 
 
-def test_what_can_never_be_applied_is_named_and_nothing_else_is(server):
+def test_invalid_command_is_identified_and_its_batch_is_not_applied(server):
     session = open_session(server)
     answer = do(server, session, 1, 1, commands.add("never"), b"rubbish", commands.add("never"))
     assert (answer.status, answer.json["number"]) == (400, 2)
@@ -232,12 +232,12 @@ def test_what_can_never_be_applied_is_named_and_nothing_else_is(server):
         (400, "PUT", "/v1/keys/a?ttl=-5", b""),
     ],
 )
-def test_bad_requests(server, status, method, path, body):
+def test_invalid_request_is_rejected_with_a_reason(server, status, method, path, body):
     answer = ask(server, method, path, body)
     assert (answer.status, bool(answer.json["error"])) == (status, True)
 
 
-def test_a_key_with_a_ttl_goes_by_itself(server):
+def test_key_expires_after_its_ttl(server):
     assert ask(server, "PUT", "/v1/keys/short?ttl=0.3", b"1").status == 204
     assert ask(server, "PUT", "/v1/keys/long?ttl=60", b"1").status == 204
     eventually(lambda: ask(server, "GET", "/v1/keys/short").status == 404, "its time is over")
@@ -260,7 +260,7 @@ class Accounts(Replicated):
         return sum(self.balance.values())
 
 
-def test_commands_and_queries_of_a_class_of_ones_own(tmp_path):
+def test_commands_and_queries_of_a_replicated_class(tmp_path):
     with running(tmp_path, size=1, fsm=Accounts()) as (server,):
         eventually(lambda: server.raft.leader_id, "it leads")
         session = open_session(server)
@@ -273,7 +273,7 @@ def test_commands_and_queries_of_a_class_of_ones_own(tmp_path):
 
 
 class Stuck(FSM):
-    """Takes commands once it is let go."""
+    """A state machine that blocks in ``apply`` until the test releases it."""
 
     def __init__(self):
         self.may_go_on = Event()
@@ -289,7 +289,7 @@ class Stuck(FSM):
         pass
 
 
-def test_a_command_that_takes_too_long_is_unknown_and_its_answer_comes_later(tmp_path):
+def test_slow_command_times_out_and_a_retry_returns_its_result(tmp_path):
     fsm = Stuck()
     with running(tmp_path, size=1, fsm=fsm) as (server,):
         eventually(lambda: server.raft.leader_id, "it leads")
@@ -297,13 +297,13 @@ def test_a_command_that_takes_too_long_is_unknown_and_its_answer_comes_later(tmp
         command = pack([1, 1, 1, [b"four"]])
         assert ask(server, "POST", f"/v1/sessions/{session}?timeout=0.1", command).status == 504
         assert ask(server, "POST", "/v1/apply?timeout=0.1", b"x").status == 504
-        too_many = pack([1, 2, 1, [b""] * 1024])  # with the one that is under way
+        too_many = pack([1, 2, 1, [b""] * 1024])  # exceeds the limit together with the command in flight
         assert ask(server, "POST", f"/v1/sessions/{session}?timeout=1", too_many).status == 503
         fsm.may_go_on.set()
         assert values(ask(server, "POST", f"/v1/sessions/{session}", command)) == [4]
 
 
-def test_who_may_only_read_gets_no_session(tmp_path):
+def test_read_only_token_cannot_open_a_session(tmp_path):
     import hashlib
 
     digests = [(right, right, hashlib.sha256(right.encode()).hexdigest()) for right in ("read", "write")]
@@ -317,7 +317,7 @@ def test_who_may_only_read_gets_no_session(tmp_path):
         assert ask(server, "POST", "/v1/sessions").status == 401
 
 
-def test_too_many_sessions_are_refused(tmp_path):
+def test_sessions_beyond_the_limit_are_rejected(tmp_path):
     with running(tmp_path, size=1) as (server,):
         eventually(lambda: server.raft.leader_id, "it leads")
         from pyraft import Log

@@ -89,7 +89,7 @@ def test_a_lock_that_is_held_in_the_backup_of_another_cluster_stays_held_for_tha
         Caller(told, 3 * TTL).do(commands.take("payroll", 1))
         backup = backup_of(told)
     with story() as told:
-        Caller(told)  # it has the same id, and a shorter ttl
+        Caller(told)  # same session id, but a shorter TTL
         told.cluster.run(TTL / 2)
         restored_at = told.cluster.now
         restore(told, backup)

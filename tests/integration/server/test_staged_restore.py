@@ -1,4 +1,4 @@
-"""While the leader's state machine tries a backup that is then refused, no client is answered from that backup."""
+"""Tests that clients never see the state of a backup that the leader stages and then rolls back."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.threads import in_thread
 
 
 class Trial:
-    """A server whose key was "old" at the time of its backup, and is "new"."""
+    """A restore that the test pauses and then fails. The key is "old" in the backup and "new" on the server."""
 
     def __init__(self, server):
         self.server, self.has_it, self.may_go_on = server, Event(), Event()
@@ -35,7 +35,7 @@ class Trial:
         assert ask(server, "PUT", "/v1/keys/k", b"new").status == 204
 
     def take_a_later_backup(self):
-        """One of a cluster that has come further."""
+        """Switch to a backup from another cluster with a higher index."""
         other, sink = Store(), io.BytesIO()
         other.apply_batch([Log(1000, 1, data=commands.write({"k": b"foreign"}))])
         other.snapshot().persist(sink)
@@ -83,7 +83,7 @@ def by_a_client(server):
 
 
 @pytest.mark.parametrize("read", [by_its_key, in_a_list, by_a_client])
-def test_a_read_that_it_overtakes_is_made_again(trial, read, monkeypatch):
+def test_read_overtaken_by_a_staged_restore_is_retried(trial, read, monkeypatch):
     refresh = Gateway.refresh
 
     def overtaken(gateway, max_age=0.0, timeout=10.0, *seen):
@@ -101,7 +101,7 @@ def test_a_read_that_it_overtakes_is_made_again(trial, read, monkeypatch):
     trial.end()
 
 
-def test_a_read_whose_time_is_over_meanwhile_says_so(trial, monkeypatch):
+def test_read_that_times_out_during_a_restore_reports_the_reason(trial, monkeypatch):
     fresh = trial.server._app.gateway.refresh()
     fresh.result(PATIENCE)
     monkeypatch.setattr(Gateway, "refresh", lambda *_: fresh)
@@ -112,7 +112,7 @@ def test_a_read_whose_time_is_over_meanwhile_says_so(trial, monkeypatch):
     assert answer.status == 503 and b"replaced" in answer.body
 
 
-def test_what_was_confirmed_of_the_state_before_it_does_not_count_for_it(trial):
+def test_freshness_confirmed_before_a_staged_restore_does_not_carry_over(trial):
     trial.server._app.gateway.refresh().result(PATIENCE)
     trial.begin()
 
@@ -120,7 +120,7 @@ def test_what_was_confirmed_of_the_state_before_it_does_not_count_for_it(trial):
         trial.server._app.gateway.refresh(max_age=3600.0, timeout=0.01).result(PATIENCE)
 
 
-def test_a_session_that_it_lacks_is_not_said_to_be_over(trial, monkeypatch):
+def test_session_missing_from_a_staged_backup_is_not_reported_as_ended(trial, monkeypatch):
     gateway, judged, is_alive = trial.server._app.gateway, Event(), Keeper.is_alive
     session = gateway.open_session(3600.0).result(PATIENCE).id
     gateway.do(session).result(PATIENCE)
@@ -139,7 +139,7 @@ def test_a_session_that_it_lacks_is_not_said_to_be_over(trial, monkeypatch):
     assert heard.exception(PATIENCE) is None
 
 
-def test_an_end_that_is_under_way_is_not_forgotten_when_the_trial_takes_long(trial):
+def test_expiry_in_flight_is_not_forgotten_during_a_slow_staged_restore(trial):
     gateway = trial.server._app.gateway
     session, keeper = gateway.open_session(3600.0).result(PATIENCE).id, gateway._sessions._keeper
     gateway.do(session).result(PATIENCE)
@@ -152,8 +152,8 @@ def test_an_end_that_is_under_way_is_not_forgotten_when_the_trial_takes_long(tri
     assert keeper._ending == {session}
 
 
-def test_a_watch_is_told_nothing_of_it(trial, monkeypatch):
-    """Its client would resume from the backup's index, and keep the backup's keys for good."""
+def test_watch_does_not_see_a_staged_backup(trial, monkeypatch):
+    """The client would otherwise resume from the backup's index and keep the backup's keys permanently."""
     trial.take_a_later_backup()
     told, has_all, asks = [], Contact.has_all, Event()
     monkeypatch.setattr(Contact, "has_all", lambda contact: (asks.set(), has_all(contact))[1])

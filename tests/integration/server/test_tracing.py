@@ -1,6 +1,6 @@
-"""A command of a trace has a span for all that every member did with it.
+"""Tests that a traced command has spans for the work of every member.
 
-A program can set up OpenTelemetry once, so this one is a process of its own.
+OpenTelemetry can be configured only once per process, so the traced cluster runs in a subprocess.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.support.http_clusters import running
 PROJECT = Path(__file__).parents[3]
 
 
-def test_every_member_adds_what_it_did(tmp_path):
+def test_every_member_adds_spans_to_the_trace(tmp_path):
     pytest.importorskip("opentelemetry.sdk")
     done = subprocess.run(
         [sys.executable, "-m", "tests.integration.server.test_tracing", str(tmp_path)],
@@ -50,7 +50,7 @@ def test_every_member_adds_what_it_did(tmp_path):
     assert [name for name, _ in by_client if name.startswith("pyraft") and f"`{name}`" not in page] == []
 
 
-def test_without_a_place_for_spans_nothing_is_done(tmp_path):
+def test_tracing_is_disabled_without_a_tracer_provider(tmp_path):
     assert find_tracer() is None
     with running(tmp_path, 1) as (server,):
         assert server.client()._core.conversation._tracing is None
@@ -58,7 +58,7 @@ def test_without_a_place_for_spans_nothing_is_done(tmp_path):
 
 
 def main(folder: Path) -> None:
-    """Print the names of all spans of two traces, each with its parent's."""
+    """Print the span names of two traces, each with the name of its parent span."""
     from opentelemetry import trace
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -72,7 +72,7 @@ def main(folder: Path) -> None:
     trace.set_tracer_provider(provider)
 
     def names(trace_id, count):
-        """All spans of a trace, once there are so many."""
+        """Wait until the trace has ``count`` spans, and return their names and their parents' names."""
 
         def found():
             return [span for span in exporter.get_finished_spans() if span.context.trace_id == trace_id]

@@ -1,4 +1,4 @@
-"""Two clusters whose members have the same names, and a command that reaches members of both."""
+"""Tests for a CLI command that reaches two clusters whose members have the same ids."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.http_clusters import ask, running
 
 @pytest.fixture
 def clusters(tmp_path):
-    """Production, with n1 and n2, and staging, with another n1.  Both n1 lead."""
+    """A production cluster with n1 and n2, and a staging cluster with its own n1. Each n1 is the leader."""
     with (
         running(tmp_path / "production", size=2) as production,
         running(tmp_path / "staging", size=1) as staging,
@@ -26,7 +26,7 @@ def clusters(tmp_path):
 
 @pytest.fixture
 def restore(clusters, tmp_path, capsys):
-    """What restores a backup of production, and returns the error's text."""
+    """A function that restores a production backup through the given servers and returns stderr."""
     file = str(tmp_path / "now.backup")
     assert main(["backup", file, "--servers", clusters[0][0].clients]) == 0
 
@@ -41,7 +41,7 @@ def value_in(cluster):
     return ask(cluster[0], "GET", "/v1/keys/who").body
 
 
-def test_a_restore_replaces_no_other_cluster_than_it_says(clusters, restore):
+def test_restore_rejects_servers_from_different_clusters(clusters, restore):
     (first, second), (other,) = clusters
     for servers in ((second, other), (other, first), (first, other)):
         places = [server.clients for server in servers]
@@ -51,8 +51,8 @@ def test_a_restore_replaces_no_other_cluster_than_it_says(clusters, restore):
     assert [value_in(cluster) for cluster in clusters] == [b"production", b"staging"]
 
 
-def test_a_restore_through_a_tunnel_does_not_end_at_a_server_of_this_machine(clusters, restore, monkeypatch):
-    """Where a member says that it is reached is right where it is, and somebody else here."""
+def test_restore_through_a_tunnel_does_not_reach_a_local_cluster(clusters, restore, monkeypatch):
+    """An advertised address is valid on the member's own network, but may lead to another server from here."""
     (first, second), (other,) = clusters
     gateway = first._app.gateway
     about = gateway._about

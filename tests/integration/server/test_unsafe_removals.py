@@ -1,4 +1,4 @@
-"""Somebody removes a member that runs, while another one that does not is still a member."""
+"""Tests for removing or demoting a running voter while another voter is down."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.http_clusters import ask, running
 
 @pytest.fixture
 def one_is_down(tmp_path):
-    """The leader, a follower, and the id of the one that has stopped."""
+    """The leader, a running follower, and the id of the stopped follower."""
     with running(tmp_path) as servers:
         eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
         by_id = {server.raft.status().id: server for server in servers}
@@ -24,7 +24,7 @@ def one_is_down(tmp_path):
 
 
 @pytest.mark.parametrize("verb", ["remove", "demote"])
-def test_the_member_that_runs_is_not_taken_out_instead_of_the_dead_one(one_is_down, capsys, verb):
+def test_removal_or_demotion_that_would_lose_quorum_is_rejected(one_is_down, capsys, verb):
     leader, follower, down = one_is_down
     id = follower.raft.status().id
 
@@ -51,8 +51,8 @@ def test_a_rejected_demotion_does_not_change_the_address_either(one_is_down):
     assert leader.raft.status().configuration == before
 
 
-def test_who_is_gone_was_removed_though_its_leader_could_not_say_so(tmp_path, monkeypatch):
-    """A leader that removes itself ends, and its answer may not get out."""
+def test_removal_succeeds_although_the_leaders_response_is_lost(tmp_path, monkeypatch):
+    """A leader that removes itself shuts down, possibly before it has sent its response."""
     with running(tmp_path) as servers:
         leads = servers[0].raft.wait_for_leader(30).id
         leader, first, second = sorted(servers, key=lambda server: server.raft.status().id != leads)
@@ -70,7 +70,7 @@ def test_who_is_gone_was_removed_though_its_leader_could_not_say_so(tmp_path, mo
         assert leader.raft.get_configuration().configuration.find(id) is None
 
 
-def test_the_last_voter_hears_why_it_stays(tmp_path, capsys):
+def test_last_voter_cannot_be_removed_or_demoted(tmp_path, capsys):
     with running(tmp_path, 1) as (alone,):
         eventually(lambda: alone.raft.leader_id, "it leads")
         for verb in ("remove", "demote"):
