@@ -1,6 +1,6 @@
-"""Tests that silence connections need a right that some systems give to root only.
+"""Support for tests that drop packets, which needs a privilege that some systems grant only to root.
 
-Where a user lacks it, such a test runs once more by itself, in a network of its own, in which the user has every right.
+If the user lacks it, each such test runs in a subprocess with its own user and network namespaces.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Connections whose packets vanish, which no end is told."""
+"""Helpers that silently drop the packets of a connection, without notifying either end."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from contextlib import suppress
 
 import pytest
 
-_MIN_TTL, _MIN_HOP_COUNT = 21, 73  # of linux/in.h and linux/in6.h
+_MIN_TTL, _MIN_HOP_COUNT = 21, 73  # from linux/in.h and linux/in6.h
 _LARGEST = 255
 
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the system does not say")
 
 
 def swallow(address: str) -> int:
-    """From here on nothing arrives at either end of the connections to ``address``; the number of ends.
+    """Drop all packets at both ends of the connections to ``address``, and return the number of sockets.
 
-    With one end alone the other's system would give up in time, and reset the connection.
+    If only one end dropped packets, the other end's kernel would eventually time out and reset the
+    connection.
     """
     cut = 0
     for sock in _sockets():
@@ -30,18 +31,19 @@ def swallow(address: str) -> int:
 
 
 def swallow_what_comes_to(sock: socket.socket) -> None:
-    """From here on nothing arrives at ``sock``, not even acknowledgements.
+    """Drop all packets that arrive at ``sock``, including acknowledgments.
 
-    It takes only packets that passed no router, whose time to live is the largest.  On the loopback it is 64.
+    The socket is set to accept only packets with the maximum TTL of 255. Loopback packets have a TTL of 64.
     """
-    with suppress(OSError):  # of one family or the other; and a socket of IPv6 may get packets of IPv4
+    # Try the IPv4 option on both families, because an IPv6 socket can receive IPv4 packets.
+    with suppress(OSError):
         sock.setsockopt(socket.IPPROTO_IP, _MIN_TTL, _LARGEST)
     if sock.family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, _MIN_HOP_COUNT, _LARGEST)
 
 
 def user_timeouts(address: str) -> list[int]:
-    """Of the connections that this process made to ``address``, in milliseconds."""
+    """Return ``TCP_USER_TIMEOUT``, in milliseconds, for each connection from this process to ``address``."""
     return [
         sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
         for sock in _sockets()

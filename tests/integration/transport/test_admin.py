@@ -1,4 +1,4 @@
-"""The remote control, as a client of any language sees it: paths, bytes, tokens."""
+"""Tests for the gRPC admin and health services at the wire level: method paths, bytes and operation tokens."""
 
 import threading
 import time
@@ -24,7 +24,7 @@ RUNTIME = ThreadRuntime()
 
 
 class Controlled:
-    """Remembers what it was asked, and lets the test say how it ends."""
+    """A fake Raft server that records its calls and lets the test complete their futures."""
 
     state = RaftState.CANDIDATE
     leader_address = None
@@ -130,7 +130,7 @@ def client(raft):
         ("LeadershipTransferToServer", b"\x0a\x02n4\x12\x03d:4", ("leadership_transfer", "n4", "d:4")),
     ],
 )
-def test_what_takes_its_time_is_begun_and_answered_with_a_token(raft, client, name, request_bytes, asked):
+def test_asynchronous_operation_starts_and_returns_a_token(raft, client, name, request_bytes, asked):
     token = client.channel.unary_unary(f"/RaftAdmin/{name}")(request_bytes, timeout=20)
 
     assert raft.asked[0][: len(asked)] == asked
@@ -139,7 +139,7 @@ def test_what_takes_its_time_is_begun_and_answered_with_a_token(raft, client, na
     assert client.wait_for(pb.Future.FromString(token)).error == ""
 
 
-def test_the_callers_deadline_bounds_a_change_and_none_means_none(raft, client):
+def test_callers_deadline_becomes_the_timeout_of_a_membership_change(raft, client):
     client("AddVoter", pb.AddRequest(id="n4", address="d:4"), timeout=None)
     client("AddVoter", pb.AddRequest(id="n4", address="d:4"), timeout=30)
 
@@ -147,7 +147,7 @@ def test_the_callers_deadline_bounds_a_change_and_none_means_none(raft, client):
     assert 0 < raft.asked[1][-1] <= 31
 
 
-def test_looking_answers_at_once(raft, client):
+def test_status_queries_respond_immediately(raft, client):
     assert client("State", reply=pb.StateResponse).SerializeToString() == b"\x08\x01"
     assert client("LastIndex", reply=pb.IndexResponse).index == 12
     assert client("AppliedIndex", reply=pb.IndexResponse).index == 11
@@ -165,7 +165,7 @@ def test_looking_answers_at_once(raft, client):
     assert client("State", reply=pb.StateResponse).state == 3
 
 
-def test_the_last_contact_is_an_instant_and_gos_zero_time_if_there_was_none(raft, client):
+def test_last_contact_is_a_timestamp_or_gos_zero_time(raft, client):
     assert client("LastContact", reply=pb.LastContactResponse).unix_nano == -6795364578871345152
 
     raft.last_contact = 100.0
@@ -174,7 +174,7 @@ def test_the_last_contact_is_an_instant_and_gos_zero_time_if_there_was_none(raft
     assert before - 100 * 10**9 <= instant <= time.time_ns() - 100 * 10**9
 
 
-def test_await_waits_for_the_end_as_often_as_one_likes(raft, client):
+def test_await_can_be_called_repeatedly_and_concurrently(raft, client):
     token = client("RemoveServer", pb.MemberRequest(id="n2"))
     waiting = [client.begin("Await", token, pb.AwaitResponse) for _ in range(3)]
     raft.futures[0]._index = 77
@@ -184,7 +184,7 @@ def test_await_waits_for_the_end_as_often_as_one_likes(raft, client):
     assert client.wait_for(token).index == 77
 
 
-def test_an_error_is_told_as_text_however_it_is_made(raft, client):
+def test_any_error_is_returned_as_text(raft, client):
     token = client("Barrier")
     raft.futures[0].try_set_exception(NotLeaderError("n1", "n2", "b:2"))
     assert "is not the leader" in client.wait_for(token).error
@@ -195,7 +195,7 @@ def test_an_error_is_told_as_text_however_it_is_made(raft, client):
         assert client.wait_for(token).error == text
 
 
-def test_what_is_refused_at_once_has_no_token(raft, client):
+def test_immediately_rejected_operation_returns_no_token(raft, client):
     def refuse(*_):
         raise ConfigError("add_voter: address='' is empty")
 
@@ -210,7 +210,7 @@ def test_what_is_refused_at_once_has_no_token(raft, client):
     )
 
 
-def test_forgotten_and_unknown_tokens_are_no_longer_known(raft, client):
+def test_await_rejects_forgotten_and_unknown_tokens(raft, client):
     token = client("Barrier")
     client("Forget", token, pb.Empty)
     client("Forget", token, pb.Empty)
@@ -221,7 +221,7 @@ def test_forgotten_and_unknown_tokens_are_no_longer_known(raft, client):
         client.wait_for(pb.Future(operation_token="x" * 100_000))
 
 
-def test_what_is_over_makes_room_and_what_goes_on_does_not(raft, client, monkeypatch):
+def test_only_completed_operations_are_evicted_at_the_limit(raft, client, monkeypatch):
     monkeypatch.setattr(admin, "_MAX_OPERATIONS", 3)
     tokens = [client("Barrier") for _ in range(3)]
 
@@ -239,7 +239,7 @@ def test_what_is_over_makes_room_and_what_goes_on_does_not(raft, client, monkeyp
         assert client.wait_for(tokens[number]).error == ""
 
 
-def test_of_what_is_over_only_the_outcome_is_kept(raft, client):
+def test_completed_operation_does_not_retain_its_result(raft, client):
     token = client("ApplyLog", pb.ApplyLogRequest(data=b"x"))
 
     class Large:
@@ -256,7 +256,7 @@ def test_of_what_is_over_only_the_outcome_is_kept(raft, client):
     assert client.wait_for(token).error == ""
 
 
-def test_those_who_wait_do_not_keep_others_out_for_ever(raft, client, monkeypatch):
+def test_canceled_await_calls_free_their_slots(raft, client, monkeypatch):
     monkeypatch.setattr(admin, "_MAX_CALLS", 2)
     token = client("Barrier")
     waiting = [client.begin("Await", token, pb.AwaitResponse, timeout=None) for _ in range(2)]
@@ -275,7 +275,7 @@ def test_those_who_wait_do_not_keep_others_out_for_ever(raft, client, monkeypatc
     eventually(lambda: not is_refused(), "those who have gone make room")
 
 
-def test_shutdown_is_answered_before_the_connection_ends(raft, client, monkeypatch):
+def test_shutdown_responds_before_the_connection_closes(raft, client, monkeypatch):
     monkeypatch.setattr(admin, "_SHUTDOWN_SECONDS", 1000.0)
     token = client("Shutdown")
     assert client.wait_for(token).error == ""
@@ -285,14 +285,14 @@ def test_shutdown_is_answered_before_the_connection_ends(raft, client, monkeypat
     assert raft.shut_down.wait(20)
 
 
-def test_shutdown_does_not_wait_for_a_client_that_has_gone(raft, client, monkeypatch):
+def test_shutdown_does_not_wait_for_a_disconnected_client(raft, client, monkeypatch):
     monkeypatch.setattr(admin, "_SHUTDOWN_SECONDS", 0.01)
     client("Shutdown")
 
     assert raft.shut_down.wait(20)
 
 
-def test_without_admin_and_without_a_server_there_is_no_control(raft):
+def test_admin_service_needs_admin_flag_and_an_attached_server(raft):
     with controlled(raft, admin=False) as client, pytest.raises(grpc.RpcError) as refused:
         client("Leader", reply=pb.LeaderResponse)
     assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
@@ -302,7 +302,7 @@ def test_without_admin_and_without_a_server_there_is_no_control(raft):
     assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-def test_a_transport_that_closes_wakes_those_who_wait(raft):
+def test_closing_the_transport_fails_pending_await_calls(raft):
     with controlled(raft) as client:
         token = client("Barrier")
         waiting = client.begin("Await", token, pb.AwaitResponse, timeout=None)
@@ -310,7 +310,7 @@ def test_a_transport_that_closes_wakes_those_who_wait(raft):
     assert isinstance(waiting.exception(timeout=20), grpc.RpcError)
 
 
-def test_a_real_server_is_controlled_and_shut_down():
+def test_admin_service_controls_and_shuts_down_a_real_server():
     transport = GrpcTransport("127.0.0.1:0", admin=True)
     address = transport.local_address
     store = InmemStore()
@@ -337,7 +337,7 @@ def test_a_real_server_is_controlled_and_shut_down():
         raft.shutdown().result()
 
 
-# ── who leads ──
+# ── leader health service ──
 
 
 def health(client, call, service=b"quis.RaftLeader", timeout=20.0):
@@ -351,7 +351,7 @@ def health(client, call, service=b"quis.RaftLeader", timeout=20.0):
 SERVING, NOT_SERVING, SERVICE_UNKNOWN = b"\x08\x01", b"\x08\x02", b"\x08\x03"
 
 
-def test_the_leader_alone_is_healthy(raft, client):
+def test_only_the_leader_reports_serving(raft, client):
     assert health(client, "Check") == NOT_SERVING
     raft.state = RaftState.LEADER
     assert health(client, "Check") == SERVING
@@ -361,7 +361,7 @@ def test_the_leader_alone_is_healthy(raft, client):
     assert unknown.value.code() is grpc.StatusCode.NOT_FOUND
 
 
-def test_who_watches_hears_of_each_change(raft, client):
+def test_health_watch_reports_each_leadership_change(raft, client):
     watching = health(client, "Watch", timeout=None)
     assert next(watching) == NOT_SERVING
     for state, status in [(RaftState.LEADER, SERVING), (RaftState.FOLLOWER, NOT_SERVING)] * 2:
@@ -371,7 +371,7 @@ def test_who_watches_hears_of_each_change(raft, client):
     assert next(health(client, "Watch", b"other")) == SERVICE_UNKNOWN
 
 
-def test_only_so_many_watch_and_those_who_have_gone_make_room(raft, client, monkeypatch):
+def test_health_watchers_are_limited_and_canceling_frees_a_slot(raft, client, monkeypatch):
     monkeypatch.setattr(leader_health, "_MAX_WATCHERS", 2)
     watching = [health(client, "Watch", timeout=None) for _ in range(2)]
     assert [next(one) for one in watching] == [NOT_SERVING] * 2
@@ -388,7 +388,7 @@ def test_only_so_many_watch_and_those_who_have_gone_make_room(raft, client, monk
     eventually(is_let_in, "there is room again")
 
 
-def test_a_transport_that_closes_ends_the_watching(raft):
+def test_closing_the_transport_ends_health_watches(raft):
     with controlled(raft) as client:
         watching = health(client, "Watch", timeout=None)
         assert next(watching) == NOT_SERVING
@@ -396,7 +396,7 @@ def test_a_transport_that_closes_ends_the_watching(raft):
         next(watching)
 
 
-def test_without_admin_nobody_is_told_who_leads(raft):
+def test_health_service_is_disabled_without_admin(raft):
     with controlled(raft, admin=False) as client, pytest.raises(grpc.RpcError) as refused:
         health(client, "Check")
     assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED

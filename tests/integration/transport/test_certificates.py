@@ -1,4 +1,4 @@
-"""Certificates end: that is said in time, and new files are taken while the server runs."""
+"""Tests for certificate expiry warnings, and for reloading certificate files while a server runs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DAY = 24 * 60 * 60
 
 
 def in_folder(home, name, days=2):
-    """Certificates in files below ``home``."""
+    """Create certificate files in ``home / name`` and return their TLS settings."""
     folder = home / name
     folder.mkdir()
     make_tls(folder, name, days)
@@ -31,7 +31,7 @@ def in_folder(home, name, days=2):
 
 
 class Later(ThreadRuntime):
-    """A runtime whose calendar is ahead by so many seconds."""
+    """A runtime whose clocks run ``ahead`` seconds ahead."""
 
     ahead = 0.0
 
@@ -43,7 +43,7 @@ class Later(ThreadRuntime):
 
 
 @pytest.mark.parametrize(("days", "quiet", "told"), [(90, 60, 70), (2, 1, 1.6)])
-def test_the_end_of_a_certificate_is_told_some_weeks_before_with_file_and_date(tmp_path, days, quiet, told):
+def test_expiry_is_reported_in_advance_with_file_and_date(tmp_path, days, quiet, told):
     tls = in_folder(tmp_path, "a", days)
     runtime = Later()
     certificates = Certificates(runtime, tls)
@@ -70,7 +70,7 @@ class Echo:
 
 
 @pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])
-def test_new_files_are_taken_by_both_sides_without_a_restart(make, tmp_path, monkeypatch):
+def test_both_sides_reload_certificates_without_a_restart(make, tmp_path, monkeypatch):
     monkeypatch.setattr("pyraft.transport.tls._LOOK_AGAIN", 0.0)
     monkeypatch.setattr("pyraft.transport.tls._LOOK_EVERY", 0.0)
     tls, renewed, stranger = (in_folder(tmp_path, name) for name in ("old", "new", "stranger"))
@@ -85,13 +85,13 @@ def test_new_files_are_taken_by_both_sides_without_a_restart(make, tmp_path, mon
         with pytest.raises(TransportError):
             client.call(peer, request, 2)
 
-        shutil.copy(renewed.files[1], tls.files[1])  # one after the other, as people do
+        shutil.copy(renewed.files[1], tls.files[1])  # replace the files one at a time, as an operator would
         here.problems()
         shutil.copy(renewed.files[0], tls.files[0])
         shutil.copy(renewed.files[2], tls.files[2])
 
         def answers(transport):
-            transport.problems()  # as its server does all the time
+            transport.problems()  # a running server calls this periodically
             transport.forget(peer)
             try:
                 return transport.call(peer, request, 2).success
@@ -108,7 +108,7 @@ def test_new_files_are_taken_by_both_sides_without_a_restart(make, tmp_path, mon
 
 @contextmanager
 def no_file_can_be_opened():
-    """As for a process that is refused them, but also for the administrator."""
+    """Make every ``open`` fail. Unlike file permissions, this also works for root."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
     try:
@@ -119,7 +119,7 @@ def no_file_can_be_opened():
 
 @contextmanager
 def no_folder_for_temporary_files():
-    """OpenSSL takes a key from a file only."""
+    """Make temporary files fail. OpenSSL can load a key only from a file."""
     before, tempfile.tempdir = tempfile.tempdir, "/dev/null/gone"
     try:
         yield
@@ -128,8 +128,8 @@ def no_folder_for_temporary_files():
 
 
 @pytest.mark.parametrize("trouble", [no_file_can_be_opened, no_folder_for_temporary_files])
-def test_new_files_that_could_not_be_read_are_taken_once_they_can_be(tmp_path, trouble):
-    """Who copies a key gives it to the server's user afterwards, which changes neither its size nor its time."""
+def test_unreadable_certificate_files_are_reloaded_once_readable(tmp_path, trouble):
+    """An operator may ``chown`` a key after copying it, which changes neither its size nor its mtime."""
     tls, renewed = in_folder(tmp_path, "old"), in_folder(tmp_path, "new")
     runtime = Later()
     certificates = Certificates(runtime, tls)
@@ -146,12 +146,12 @@ def test_new_files_that_could_not_be_read_are_taken_once_they_can_be(tmp_path, t
     assert certificates.problems() == ()
 
 
-def test_files_that_are_not_there_are_named(tmp_path):
+def test_error_names_the_missing_certificate_file(tmp_path):
     with pytest.raises(ConfigError, match=r"cannot read .*no\.pem: No such file"):
         Tls.from_files(tmp_path / "no.pem", tmp_path / "key.pem", tmp_path / "ca.pem")
 
 
-def test_a_server_warns_when_it_starts_of_a_certificate_that_ends_soon(tmp_path, caplog):
+def test_server_warns_at_startup_about_a_certificate_that_expires_soon(tmp_path, caplog):
     tls = in_folder(tmp_path, "a", 10)
 
     class Secured(Cluster):
@@ -165,7 +165,7 @@ def test_a_server_warns_when_it_starts_of_a_certificate_that_ends_soon(tmp_path,
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_certificates_are_read_as_windows_saves_them(tmp_path, encoding):
+def test_certificates_in_windows_encodings_are_accepted(tmp_path, encoding):
     tls = in_folder(tmp_path, "a")
     for file in tls.files:
         file.write_text(file.read_text().replace("\n", "\r\n"), encoding=encoding)

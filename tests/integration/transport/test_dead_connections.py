@@ -1,6 +1,6 @@
-"""A path swallows the packets of one connection, and nobody tells its ends: who sends a snapshot finds out.
+"""Tests that the sender of a snapshot detects a connection whose packets are silently dropped.
 
-Heartbeats go through another connection, so nothing else would.
+Heartbeats use a different connection, so they would not reveal the failure.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ ANSWER = InstallSnapshotResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
 GRANTED = RequestVoteResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
 SOON = 1.0
 QUIET = 0.7
-"""Until nothing is on its way, and each end has acknowledged what the other sent."""
+"""Seconds to wait until no data is in flight and each end has acknowledged everything."""
 
 pytestmark = linux_only
 
 
 class Receiving:
-    """Reads snapshots; waits for ``go_on`` before it does, and for ``answer`` before it answers."""
+    """A snapshot handler that waits for ``proceed`` before reading and for ``answer`` before responding."""
 
     def __init__(self):
         self.began, self.has_it = threading.Event(), threading.Event()
@@ -66,7 +66,7 @@ class Receiving:
 
 
 class Held(io.BytesIO):
-    """A source that gives its first byte, and the rest once it is let go."""
+    """A source that returns its first byte and then blocks until the test releases it."""
 
     def __init__(self, data):
         super().__init__(data)
@@ -86,7 +86,7 @@ def handler():
 
 @pytest.fixture(params=[TcpTransport, GrpcTransport])
 def pair(request, handler, monkeypatch):
-    """Who sends, and the address of who receives; a second is enough for them to be dead."""
+    """The sending transport and the receiver's address. Connections count as dead after one second."""
     monkeypatch.setattr(tcp_client, "DEAD_SECONDS", SOON)
     monkeypatch.setattr(
         tcp_connection, "_KEEPALIVE", tuple((name, 1) for name, _ in tcp_connection._KEEPALIVE)
@@ -97,12 +97,12 @@ def pair(request, handler, monkeypatch):
     with closing(request.param("127.0.0.1:0")) as sender, closing(request.param("127.0.0.1:0")) as receiver:
         receiver.serve(handler)
         yield sender, receiver.local_address
-        handler.go_on.set()  # or closing would wait for it
+        handler.go_on.set()  # otherwise close() would wait for the handler
         handler.answer.set()
 
 
 def send(pair, source, size):
-    """Begin; the queue gets how it ends."""
+    """Start sending a snapshot, and return a queue that receives the response or the error."""
     sender, address = pair
     snapshot = InstallSnapshotRequest(HEADER, 7, 42, 6, MEMBERS, 1, size)
     outcome = SimpleQueue()
@@ -117,7 +117,7 @@ def send(pair, source, size):
     return outcome
 
 
-def test_on_the_way(pair, handler):
+def test_dead_connection_is_detected_during_the_transfer(pair, handler):
     source = Held(b"x" * 1000)
     outcome = send(pair, source, 1000)
     assert handler.began.wait(10)
@@ -129,7 +129,7 @@ def test_on_the_way(pair, handler):
     assert isinstance(outcome.get(timeout=30), TransportError)
 
 
-def test_after_the_last_byte(pair, handler):
+def test_dead_connection_is_detected_after_the_last_byte(pair, handler):
     handler.answer.clear()
     outcome = send(pair, io.BytesIO(b"x" * 1000), 1000)
     assert handler.has_it.wait(10)
@@ -140,8 +140,8 @@ def test_after_the_last_byte(pair, handler):
     assert isinstance(outcome.get(timeout=30), TransportError)
 
 
-def test_a_receiver_that_is_slow_to_read_and_to_answer_is_not_dead(pair, handler):
-    size = 3_000_000  # more than fits into what the systems keep for those who do not read
+def test_slow_receiver_is_not_considered_dead(pair, handler):
+    size = 3_000_000  # more than the socket buffers hold
     handler.go_on.clear()
     handler.answer.clear()
     outcome = send(pair, io.BytesIO(b"x" * size), size)
@@ -153,8 +153,8 @@ def test_a_receiver_that_is_slow_to_read_and_to_answer_is_not_dead(pair, handler
     assert outcome.get(timeout=30) == ANSWER
 
 
-def test_who_hears_nothing_on_another_connection_leaves_the_snapshot_alone(pair, handler, monkeypatch):
-    """A slow link that the snapshot fills looks like that, too; it would be sent from its first byte for ever."""
+def test_timeouts_on_another_connection_do_not_abort_the_snapshot(pair, handler, monkeypatch):
+    """A snapshot that saturates a slow link also causes timeouts, and aborting would restart it endlessly."""
     monkeypatch.setattr(grpc_transport, "_SILENT_SECONDS", 0.1)
     sender, address = pair
     peer, vote = Server("b", address), RequestVoteRequest(HEADER, 7, 3, 2)
@@ -176,8 +176,8 @@ def test_who_hears_nothing_on_another_connection_leaves_the_snapshot_alone(pair,
 @pytest.mark.parametrize(
     ("keepalive", "seconds"), [(None, DEAD_SECONDS), (11.0, 11.0), (600.0, DEAD_SECONDS)]
 )
-def test_grpc_connections_are_given_up_whose_bytes_nobody_acknowledges(handler, keepalive, seconds):
-    """Pipelines would begin anew on the same dead one; votes and heartbeats have another."""
+def test_grpc_connections_set_tcp_user_timeout(handler, keepalive, seconds):
+    """Otherwise pipelines would reopen on the same dead connection, while votes and heartbeats use another."""
     with (
         closing(GrpcTransport("127.0.0.1:0", keepalive=keepalive)) as sender,
         closing(GrpcTransport("127.0.0.1:0")) as receiver,
@@ -206,7 +206,7 @@ def eventually(condition, seconds=20.0):
         time.sleep(0.002)
 
 
-def test_a_connection_knows_for_how_long_an_acknowledgement_is_due(connected):
+def test_connection_reports_how_long_an_ack_is_outstanding(connected):
     connection, plain = connected
     assert connection.unanswered() is None
     swallow_what_comes_to(plain)
@@ -219,7 +219,7 @@ def test_a_connection_knows_for_how_long_an_acknowledgement_is_due(connected):
     assert connection.unanswered() is None
 
 
-def test_a_machine_that_has_no_room_acknowledges(connected):
+def test_peer_with_a_full_receive_buffer_still_acknowledges(connected):
     connection, plain = connected
     connection.put(bytes(30_000_000))
     eventually(lambda: connection.unanswered() is None)

@@ -1,4 +1,4 @@
-"""Peers that cannot be found, speak garbage, or never answer: a majority goes on without them."""
+"""Tests that a quorum keeps working despite peers that are unreachable, send garbage or never respond."""
 
 import logging
 import os
@@ -13,7 +13,7 @@ from tests.support.clusters import PATIENCE, Cluster, Member, Recorder, config, 
 
 
 class Listener:
-    """Something that is no Raft server and listens where one is expected."""
+    """A listener that is not a Raft server, and sends fixed bytes on each connection."""
 
     def __init__(self, answer):
         self._answer = answer
@@ -52,7 +52,7 @@ BAD_PEERS = {
 
 
 @pytest.mark.parametrize("kind", BAD_PEERS)
-def test_a_majority_goes_on_without_a_bad_peer_and_says_which_it_is(kind, caplog):
+def test_quorum_keeps_working_and_logs_the_faulty_peer(kind, caplog):
     caplog.set_level(logging.INFO, "pyraft")
     with leaves_no_thread():
         bad = BAD_PEERS[kind]()
@@ -67,7 +67,7 @@ def test_a_majority_goes_on_without_a_bad_peer_and_says_which_it_is(kind, caplog
             cluster.check_nothing_lost("n1", "n2")
 
             assert leader.raft.failure is None
-            # Trying again and again piles up no threads.
+            # Retries must neither flood the log nor leak threads.
             failures = caplog.text.count("failed to reach peer=n3")
             assert failures <= 4, "once per spell, not per try"
             assert threading.active_count() <= before + 10
@@ -75,24 +75,24 @@ def test_a_majority_goes_on_without_a_bad_peer_and_says_which_it_is(kind, caplog
             bad.close()
 
 
-def test_a_server_that_answers_at_the_addresses_of_others_has_one_vote_only(caplog):
+def test_server_at_another_members_address_cannot_vote_for_that_member(caplog):
     caplog.set_level(logging.INFO, "pyraft")
     with leaves_no_thread(), Cluster(["n1", "n2", "n3"]) as cluster:
         n1, n2, n3 = cluster.members.values()
         n1.address, n2.address, n3.address = n2.address, n3.address, n1.address
-        cluster.start()  # by these addresses the configuration is made...
+        cluster.start()  # the configuration records these addresses
         cluster.write(3)
         cluster.stop("n1", "n2", "n3")
         n1.address, n2.address, n3.address = n2.address, n3.address, n1.address
         caplog.clear()
-        cluster.start()  # ...and now each answers at that of another
+        cluster.start()  # each server now listens at another member's address
 
         eventually(lambda: "expected n3 at " in caplog.text, "the log says who answers there")
         assert RaftState.LEADER not in {member.raft.state for member in cluster.members.values()}
         assert {member.raft.term for member in cluster.members.values()} <= {1, 2}, "pre-votes fail, too"
 
 
-def test_a_new_server_that_cannot_ask_its_peers_says_whom_it_waits_for(tmp_path, caplog):
+def test_bootstrapping_server_logs_which_peers_it_is_waiting_for(tmp_path, caplog):
     caplog.set_level(logging.INFO, "pyraft")
     with (
         leaves_no_thread(),
@@ -120,7 +120,7 @@ ADDRESSED_TO_A_PORT = {
 }
 
 
-def test_garbage_that_comes_to_the_port_harms_nobody():
+def test_garbage_on_the_member_port_does_not_disrupt_the_cluster():
     with leaves_no_thread(), Cluster(settings=config(0.5), over_grpc=True) as cluster:
         leader = cluster.start().leader()
         cluster.write()
@@ -134,7 +134,7 @@ def test_garbage_that_comes_to_the_port_harms_nobody():
                 sockets.append(one)
             sockets += [socket.create_connection((host, int(port)), timeout=PATIENCE) for _ in range(20)]
 
-        cluster.write(20)  # while all of these are open
+        cluster.write(20)  # while all these connections are open
         for one in sockets:
             one.close()
         cluster.check_nothing_lost()
@@ -157,7 +157,7 @@ METHODS = [
     [b"", b"\xff" * 50, GARBAGE, b"\x0a\xff\xff\xff\xff\x0f", b"\x32\x05\xff\xff\xff\xff\xff"],
     ids=["empty", "ones", "random", "a length beyond the end", "an entry that is none"],
 )
-def test_garbage_inside_grpc_is_answered_with_an_error_and_harms_nobody(payload):
+def test_garbage_grpc_payload_does_not_hang_or_disrupt_the_cluster(payload):
     with leaves_no_thread(), Cluster(settings=config(0.5), over_grpc=True) as cluster:
         leader = cluster.start().leader()
         cluster.write(3)
@@ -180,7 +180,7 @@ def test_garbage_inside_grpc_is_answered_with_an_error_and_harms_nobody(payload)
         assert max(member.raft.term for member in cluster.members.values()) <= term + 2
 
 
-def test_a_server_that_opens_beside_bad_peers_can_be_shut_down_at_once(tmp_path):
+def test_newly_opened_server_can_be_shut_down_immediately(tmp_path):
     listener = Listener(b"")
     with leaves_no_thread():
         raft = Raft.open(

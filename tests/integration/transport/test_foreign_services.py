@@ -1,4 +1,4 @@
-"""Something that is no Raft server has the ports of dead peers: it must not count as a voter of an older version."""
+"""Tests that an unrelated service on a dead peer's port is not mistaken for a voter of an older version."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.clusters import PATIENCE, Cluster, Member, config, eventually
 
 @contextmanager
 def proxy():
-    """Takes connections and hangs up, as one does with nobody behind it; yields address and number of calls."""
+    """Accept and close connections, like a proxy without a backend. Yield the address and a call counter."""
     calls = []
     listener = socket.create_server(("127.0.0.1", 0))
 
@@ -41,7 +41,7 @@ def proxy():
 
 @contextmanager
 def other_program():
-    """A gRPC server without a service of ours."""
+    """Run a gRPC server without any pyraft service. Yield the address and a call counter."""
     calls = []
 
     class Counted(grpc.ServerInterceptor):
@@ -58,7 +58,7 @@ def other_program():
 
 
 @pytest.mark.parametrize(("transport", "stranger"), [("over_tcp", proxy), ("over_grpc", other_program)])
-def test_what_hangs_up_or_does_not_know_the_call_grants_no_pre_vote(transport, stranger):
+def test_foreign_service_does_not_grant_a_pre_vote(transport, stranger):
     with (
         stranger() as (address, calls),
         Cluster(["n1"], settings=config(0.1), **{transport: True}) as cluster,
@@ -74,7 +74,7 @@ def test_what_hangs_up_or_does_not_know_the_call_grants_no_pre_vote(transport, s
 
 
 @pytest.mark.parametrize(("transport", "stranger"), [("over_tcp", proxy), ("over_grpc", other_program)])
-def test_a_read_waits_for_the_next_leader_while_a_stranger_has_the_port_of_the_last(transport, stranger):
+def test_read_waits_for_a_new_leader_if_a_foreign_service_has_the_old_port(transport, stranger):
     with (
         stranger() as (address, calls),
         Cluster(["n1"], settings=config(20.0), **{transport: True}) as cluster,
@@ -83,7 +83,7 @@ def test_a_read_waits_for_the_next_leader_while_a_stranger_has_the_port_of_the_l
         cluster.start("n1")
         raft = cluster.members["n1"].raft
         kind = TcpTransport if stranger is proxy else GrpcTransport
-        with closing(kind("127.0.0.1:0")) as leader:  # it is heard once, and gone
+        with closing(kind("127.0.0.1:0")) as leader:  # the leader sends one heartbeat and stops
             heartbeat = AppendEntriesRequest(RpcHeader("n2", address), raft.term + 1)
             leader.call(Server("n1", cluster.members["n1"].address), heartbeat, PATIENCE)
 

@@ -1,4 +1,4 @@
-"""Snapshots over gRPC: bytes that no pyraft sender sends, processes that die, memory that stays small."""
+"""Tests for snapshots over gRPC: malformed streams, crashing processes and bounded memory."""
 
 import os
 import signal
@@ -29,7 +29,7 @@ ENDLESS = 2**50
 
 
 class Zeros:
-    """A source without an end."""
+    """An endless source of zero bytes."""
 
     def __init__(self):
         self.given = 0
@@ -40,7 +40,7 @@ class Zeros:
 
 
 class Storing:
-    """Reads snapshots to their end and keeps how they ended; waits for ``go_on`` before each."""
+    """A handler that waits for ``proceed``, reads a snapshot, and records the data or the error."""
 
     def __init__(self, reads=10**9):
         self.began, self.outcomes = SimpleQueue(), SimpleQueue()
@@ -104,7 +104,7 @@ def send(client, address, size, source, timeout=600.0, is_over=lambda: False, he
 
 
 def soon(function):
-    """What ``function`` puts out on a thread of its own: its result or its error."""
+    """Run ``function`` on a new thread, and return a queue that receives its result or exception."""
     outcome = SimpleQueue()
 
     def run():
@@ -117,11 +117,11 @@ def soon(function):
     return outcome
 
 
-# ── what Go's library sends, and what it never would ──
+# ── streams from hashicorp/raft, and malformed streams ──
 
 
 def upload(server, messages):
-    """Send ``messages`` as they are, as somebody else's client does; the answer, or the error."""
+    """Send ``messages`` unchanged through a plain gRPC client, and return the response or the error."""
     with grpc.insecure_channel(server.local_address) as channel:
         call = channel.stream_unary("/RaftTransport/InstallSnapshot")
         try:
@@ -130,7 +130,7 @@ def upload(server, messages):
             return error
 
 
-def test_a_go_server_s_stream_is_taken(make, handler):
+def test_snapshot_stream_from_a_go_server_is_accepted(make, handler):
     data = os.urandom(100_000)
     chunks = [grpc_codec.encode_snapshot_chunk(data[at : at + 16_384]) for at in range(0, len(data), 16_384)]
     assert upload(make(handler), [first(len(data)), *chunks]) == ANSWER
@@ -138,7 +138,7 @@ def test_a_go_server_s_stream_is_taken(make, handler):
     assert handler.outcomes.get(timeout=10) == data
 
 
-def test_bytes_in_the_first_message_count(make, handler):
+def test_data_in_the_first_message_is_part_of_the_snapshot(make, handler):
     server = make(handler)
     messages = [
         first(5) + grpc_codec.encode_snapshot_chunk(b"abc"),
@@ -167,7 +167,7 @@ def test_bytes_in_the_first_message_count(make, handler):
         ([first(5), b"\xff\xff\xff"], "failed to parse 3 bytes as InstallSnapshotRequest"),
     ],
 )
-def test_a_stream_that_is_not_what_it_announced_is_broken_for_the_handler(make, handler, messages, text):
+def test_malformed_stream_raises_in_the_handler(make, handler, messages, text):
     error = upload(make(handler), messages)
     assert error.code() is grpc.StatusCode.UNKNOWN
     assert text in error.details()
@@ -179,15 +179,15 @@ def test_a_stream_that_is_not_what_it_announced_is_broken_for_the_handler(make, 
 @pytest.mark.parametrize(
     "messages", [[], [b""], [b"\xff"], [b"\x48\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"]]
 )
-def test_a_stream_without_a_good_beginning_never_reaches_the_handler(make, handler, messages):
+def test_stream_with_an_invalid_first_message_never_reaches_the_handler(make, handler, messages):
     error = upload(make(handler), messages)
     assert error.code() is grpc.StatusCode.UNKNOWN
     assert "invalid InstallSnapshot request: " in error.details()
     assert handler.began.empty()
 
 
-def test_a_go_server_hears_an_early_answer_once_it_has_sent_all(make):
-    """Its client would not read an answer before, and begin anew for ever."""
+def test_early_response_to_a_go_sender_waits_for_the_end_of_the_stream(make):
+    """The Go client does not read a response any earlier, and would restart the transfer endlessly."""
     handler = Storing(reads=1)
     sent = []
 
@@ -201,12 +201,12 @@ def test_a_go_server_hears_an_early_answer_once_it_has_sent_all(make):
     assert len(sent) == 200
 
 
-def test_a_sender_of_ours_hears_an_early_answer_at_once(make):
+def test_pyraft_sender_receives_an_early_response_immediately(make):
     source = Zeros()
     assert send(make(), make(Storing(reads=1)).local_address, ENDLESS, source) == ANSWER
 
 
-def test_a_handler_that_raises_what_it_should_not_is_an_error_that_says_so(make, caplog):
+def test_unexpected_handler_exception_is_returned_and_logged(make, caplog):
     handler = Storing()
     handler.receive_snapshot = lambda request, source: 1 / 0
     with pytest.raises(TransportError, match="ZeroDivisionError"):
@@ -214,7 +214,7 @@ def test_a_handler_that_raises_what_it_should_not_is_an_error_that_says_so(make,
     assert "failed to handle InstallSnapshot" in caplog.text
 
 
-def test_an_impossible_size_is_refused_before_anything_is_sent(make, handler):
+def test_negative_size_is_rejected_before_sending(make, handler):
     with pytest.raises(TransportError, match="invalid snapshot size"):
         send(make(), make(handler).local_address, -1, Zeros())
 
@@ -222,7 +222,7 @@ def test_an_impossible_size_is_refused_before_anything_is_sent(make, handler):
 # ── limits ──
 
 
-def test_only_so_many_snapshots_come_in_at_a_time(make, handler, monkeypatch):
+def test_concurrent_inbound_snapshots_are_limited(make, handler, monkeypatch):
     monkeypatch.setattr(module, "_MAX_INBOUND_SNAPSHOTS", 2)
     server, client = make(handler), make()
     over = threading.Event()
@@ -241,7 +241,7 @@ def test_only_so_many_snapshots_come_in_at_a_time(make, handler, monkeypatch):
         assert "the transfer was canceled" in str(outcome.get(timeout=10))
 
 
-def test_a_stream_that_never_begins_gives_way(make, handler, monkeypatch):
+def test_stream_without_a_first_message_is_evicted_at_the_limit(make, handler, monkeypatch):
     monkeypatch.setattr(module, "_MAX_INBOUND_SNAPSHOTS", 1)
     server, never = make(handler), threading.Event()
     with grpc.insecure_channel(server.local_address) as channel:
@@ -256,8 +256,8 @@ def test_a_stream_that_never_begins_gives_way(make, handler, monkeypatch):
         never.set()
 
 
-def test_a_newer_snapshot_of_the_same_sender_takes_over(make, handler):
-    """The sender has forgotten the older one, or its host has vanished and come back."""
+def test_newer_snapshot_from_the_same_sender_replaces_the_older(make, handler):
+    """The sender has abandoned the older stream, or its host has crashed and restarted."""
     server, client = make(handler), make()
     older = soon(lambda: send(client, server.local_address, ENDLESS, Zeros()))
     handler.began.get(timeout=10)
@@ -270,7 +270,7 @@ def test_a_newer_snapshot_of_the_same_sender_takes_over(make, handler):
     assert "replaced by a newer stream from a" in str(broken)
 
 
-def test_a_sender_that_falls_silent_is_given_up(make, handler, monkeypatch):
+def test_stalled_sender_times_out(make, handler, monkeypatch):
     patience = partial(_snapshot_stream.SnapshotReceiver, patience=0.05)
     monkeypatch.setattr(grpc_server, "SnapshotReceiver", patience)
     server, never = make(handler), threading.Event()
@@ -302,7 +302,7 @@ def memory_peak():
 
 @pytest.fixture
 def child():
-    """Starts a Python process that runs ``code``; what it prints can be read line by line."""
+    """A function that runs ``code`` in a Python subprocess with piped stdin and stdout."""
     started = []
 
     def start(code):
@@ -333,7 +333,7 @@ sys.stdin.read()
 """
 
 
-def test_a_receiver_that_is_killed_ends_the_snapshot_at_once(make, child):
+def test_snapshot_fails_immediately_when_the_receiver_is_killed(make, child):
     process = child(SERVE)
     address = process.stdout.readline().strip()
     outcome = soon(lambda: send(make(), address, ENDLESS, Zeros()))
@@ -342,7 +342,7 @@ def test_a_receiver_that_is_killed_ends_the_snapshot_at_once(make, child):
     assert isinstance(outcome.get(timeout=10), TransportError)
 
 
-def test_a_receiver_that_is_frozen_is_noticed_for_want_of_progress(make, child):
+def test_snapshot_times_out_when_the_receiver_is_frozen(make, child):
     process = child(SERVE)
     address = process.stdout.readline().strip()
     outcome = soon(lambda: send(make(), address, ENDLESS, Zeros(), timeout=1.5))
@@ -351,7 +351,7 @@ def test_a_receiver_that_is_frozen_is_noticed_for_want_of_progress(make, child):
     assert "accepted no data for 1.5 s" in str(outcome.get(timeout=20))
 
 
-def test_a_sender_that_is_killed_ends_the_snapshot_at_once(make, child, handler):
+def test_snapshot_fails_immediately_when_the_sender_is_killed(make, child, handler):
     server = make(handler)
     process = child(f"send(GrpcTransport('127.0.0.1:0'), {server.local_address!r}, ENDLESS, Zeros())")
     handler.began.get(timeout=60)
@@ -360,7 +360,7 @@ def test_a_sender_that_is_killed_ends_the_snapshot_at_once(make, child, handler)
 
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="asks Linux how much memory was used")
-def test_a_snapshot_of_any_size_takes_the_memory_of_a_few_pieces(child):
+def test_large_snapshot_uses_bounded_memory(child):
     process = child("""
 server, client = GrpcTransport("127.0.0.1:0"), GrpcTransport("127.0.0.1:0")
 server.serve(Storing())
@@ -373,7 +373,7 @@ print(memory_peak() - before)
     assert grown < 24 * 2**20, f"{grown} bytes more for a snapshot of 64 MiB"
 
 
-def test_a_program_that_ends_in_the_middle_of_a_snapshot_exits(child):
+def test_process_can_exit_during_a_snapshot(child):
     process = child("""
 server, client, handler = GrpcTransport("127.0.0.1:0"), GrpcTransport("127.0.0.1:0"), Storing()
 server.serve(handler)

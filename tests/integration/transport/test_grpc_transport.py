@@ -1,4 +1,4 @@
-"""Bad days of the gRPC transport: each ends soon, with a TransportError that helps."""
+"""Tests that failures of the gRPC transport surface promptly as a descriptive TransportError."""
 
 import os
 import random
@@ -38,14 +38,14 @@ GRANTED = RequestVoteResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
 
 
 class Answering:
-    """Grants votes, acknowledges appends."""
+    """A handler that grants votes and acknowledges appends."""
 
     def receive(self, rpc):
         rpc.respond(answer_to(rpc.request))
 
 
 class Keeping:
-    """Keeps what it is asked."""
+    """A handler that queues requests without responding."""
 
     def __init__(self):
         self.received = SimpleQueue()
@@ -94,7 +94,7 @@ def peer_of(transport):
 # ── addresses ──
 
 
-def test_a_taken_port_is_refused_at_once_and_the_text_helps(make):
+def test_port_in_use_fails_immediately_with_advice(make):
     taken = make().local_address
     with pytest.raises(TransportError) as refused:
         GrpcTransport(taken)
@@ -105,7 +105,7 @@ def test_a_taken_port_is_refused_at_once_and_the_text_helps(make):
     assert refused.value.__cause__ is not None
 
 
-def test_a_port_is_free_again_after_close_served_or_not(make):
+def test_close_frees_the_port_whether_or_not_serving(make):
     for handler in (None, Answering()):
         first = make(handler)
         address = first.local_address
@@ -113,7 +113,7 @@ def test_a_port_is_free_again_after_close_served_or_not(make):
         GrpcTransport(address).close()
 
 
-def test_an_address_of_another_machine_is_refused():
+def test_binding_a_non_local_address_fails():
     with pytest.raises(TransportError, match=r"cannot listen on 192\.0\.2\.1:0: .*ssign"):
         GrpcTransport("192.0.2.1:0")
 
@@ -133,12 +133,12 @@ def test_an_unspecified_address_is_not_advertised(bind):
 
 
 @pytest.mark.parametrize("bind", ["", "localhost", "127.0.0.1", "127.0.0.1:x", "127.0.0.1:70000", "::1:80"])
-def test_what_is_no_address_is_refused(bind):
+def test_invalid_bind_address_is_rejected(bind):
     with pytest.raises(ConfigError, match="is not host:port"):
         GrpcTransport(bind)
 
 
-def test_ipv6():
+def test_call_over_ipv6():
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))
@@ -149,10 +149,10 @@ def test_ipv6():
         assert client.call(peer_of(server), VOTE, 10) == GRANTED
 
 
-# ── peers that are not there, or silent ──
+# ── unreachable and unresponsive peers ──
 
 
-def test_an_unresolvable_peer(make):
+def test_unresolvable_peer_raises_transport_error(make):
     began = time.monotonic()
     with pytest.raises(TransportError, match=r"RequestVote to b at no-such-host\.invalid:7000"):
         make().call(Server("b", "no-such-host.invalid:7000"), VOTE, 5)
@@ -160,7 +160,7 @@ def test_an_unresolvable_peer(make):
 
 
 @pytest.mark.parametrize("address", ["", "not an address", "127.0.0.1:99999", "bogus:///x"])
-def test_an_address_that_is_none_is_a_transport_error_too(make, address):
+def test_invalid_peer_address_raises_transport_error(make, address):
     transport = make()
     with pytest.raises(TransportError):
         transport.call(Server("b", address), VOTE, 2)
@@ -170,7 +170,7 @@ def test_an_address_that_is_none_is_a_transport_error_too(make, address):
         assert isinstance(errors.get(timeout=10), TransportError)
 
 
-def test_a_peer_that_accepts_and_says_nothing(make):
+def test_call_to_an_unresponsive_peer_times_out(make):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         began = time.monotonic()
@@ -179,7 +179,7 @@ def test_a_peer_that_accepts_and_says_nothing(make):
         assert time.monotonic() - began < 5
 
 
-def test_a_proxy_variable_does_not_lead_astray(make, monkeypatch):
+def test_http_proxy_variable_is_ignored(make, monkeypatch):
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     assert make().call(peer_of(make(Answering())), VOTE, 10) == GRANTED
 
@@ -198,7 +198,7 @@ ROOT = os.path.abspath(os.path.join(__file__, *[os.pardir] * 4))
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="needs SIGSTOP")
-def test_a_frozen_peer_is_noticed_and_called_again_once_it_thaws(make, monkeypatch):
+def test_frozen_peer_is_detected_and_reached_again_after_it_resumes(make, monkeypatch):
     monkeypatch.setattr(module, "_SILENT_SECONDS", 0.1)
     server = subprocess.Popen(
         [sys.executable, "-c", FROZEN_SERVER.format(root=ROOT)],
@@ -216,7 +216,7 @@ def test_a_frozen_peer_is_noticed_and_called_again_once_it_thaws(make, monkeypat
         assert transport.call(peer, VOTE, 10) == GRANTED
 
         server.send_signal(signal.SIGSTOP)
-        os.waitpid(server.pid, os.WUNTRACED)  # its threads may run on for a moment
+        os.waitpid(server.pid, os.WUNTRACED)  # its threads may keep running briefly after the signal
         pipeline.send(append(2))
         deadline = time.monotonic() + 10
         with pytest.raises(Empty):
@@ -226,7 +226,7 @@ def test_a_frozen_peer_is_noticed_and_called_again_once_it_thaws(make, monkeypat
                     transport.call(peer, VOTE, 0.05)
                 assert time.monotonic() - began < 2
                 if not events.empty():
-                    assert isinstance(events.get(), TransportError)  # the pipeline is broken, and says so
+                    assert isinstance(events.get(), TransportError)  # the pipeline reports that it failed
                     events.get(timeout=0.05)
         with pytest.raises(TransportError):
             pipeline.send(append(3))
@@ -247,7 +247,7 @@ def test_a_frozen_peer_is_noticed_and_called_again_once_it_thaws(make, monkeypat
         server.communicate()
 
 
-def test_a_peer_that_comes_back_is_reached_soon(make):
+def test_restarted_peer_is_reached_promptly(make):
     client, server = make(), make(Answering())
     peer = peer_of(server)
     assert client.call(peer, VOTE, 10) == GRANTED
@@ -267,7 +267,7 @@ def test_a_peer_that_comes_back_is_reached_soon(make):
 
 @pytest.fixture
 def far_away():
-    """Makes the address of a relay to ``transport`` whose connections take their time to begin."""
+    """A function that starts a relay to ``transport`` that delays new connections, and returns its address."""
     ends, listeners = [], []
 
     def carry(source, target):
@@ -282,7 +282,7 @@ def far_away():
         with suppress(OSError):
             while True:
                 near, _ = listener.accept()
-                time.sleep(seconds)  # as long as a few round trips over an ocean
+                time.sleep(seconds)  # a few intercontinental round trips
                 far = socket.create_connection(address)
                 ends.extend((near, far))
                 for pair in ((near, far), (far, near)):
@@ -303,16 +303,16 @@ def far_away():
         end.close()
 
 
-def test_a_peer_far_away_is_reached(make, far_away):
-    """To connect takes three round trips with TLS; an attempt that is cut off before begins anew for ever."""
+def test_high_latency_peer_is_reached(make, far_away):
+    """Connecting with TLS takes three round trips. With a shorter connect timeout, no attempt would succeed."""
     address = far_away(make(Answering()), seconds=0.8)
     assert make().call(Server("b", address), VOTE, 20) == GRANTED
 
 
-# ── peers of another kind ──
+# ── foreign and misbehaving peers ──
 
 
-def test_garbage_on_the_port_breaks_nothing(make):
+def test_server_survives_garbage_on_its_port(make):
     server, client = make(Answering()), make()
     host, _, port = server.local_address.rpartition(":")
     rng = random.Random(7)
@@ -334,13 +334,13 @@ def test_garbage_on_the_port_breaks_nothing(make):
 
 @pytest.fixture
 def raw(make):
-    """A server, and a plain channel to it."""
+    """A server and a plain gRPC channel to it."""
     server = make(Keeping())
     with grpc.insecure_channel(server.local_address) as channel:
         yield server, channel
 
 
-def test_garbage_in_a_call_is_answered_by_an_error(raw):
+def test_malformed_request_gets_an_error_response(raw):
     server, channel = raw
     for path in ("/RaftTransport/AppendEntries", "/RaftTransport/RequestVote", "/PyRaft/Standing"):
         with pytest.raises(grpc.RpcError) as refused:
@@ -354,7 +354,7 @@ def test_garbage_in_a_call_is_answered_by_an_error(raw):
     eventually(lambda: not server._streams)
 
 
-def test_an_error_answer_has_the_status_and_text_that_go_sends(raw):
+def test_error_response_has_the_same_status_and_text_as_in_go(raw):
     server, channel = raw
     answer = channel.unary_unary("/RaftTransport/TimeoutNow").future(b"\x0a\x00", timeout=10)
     server._handler.received.get(timeout=10).respond(RaftError("operation not supported"))
@@ -366,7 +366,7 @@ def test_an_error_answer_has_the_status_and_text_that_go_sends(raw):
     )
 
 
-def test_a_call_the_peer_does_not_know(make):
+def test_unimplemented_rpc_raises_unsupported_protocol_error(make):
     foreign = grpc.server(Workers(ThreadRuntime(), "foreign", 4))
     port = foreign.add_insecure_port("127.0.0.1:0")
     foreign.start()
@@ -378,7 +378,7 @@ def test_a_call_the_peer_does_not_know(make):
 
 
 @pytest.mark.parametrize("answer", [b"\xff\xff", b"\x0a\x03\x12\x01\xff"])
-def test_a_peer_that_answers_garbage(make, answer):
+def test_malformed_response_raises_transport_error(make, answer):
     handlers = {
         "RequestVote": grpc.unary_unary_rpc_method_handler(lambda request, context: answer),
         "AppendEntriesPipeline": grpc.stream_stream_rpc_method_handler(
@@ -403,7 +403,7 @@ def test_a_peer_that_answers_garbage(make, answer):
         foreign.stop(None)
 
 
-def test_a_message_above_the_limit_is_an_error_and_nothing_else_breaks(make):
+def test_oversized_message_fails_without_affecting_later_calls(make):
     server = make(Answering(), max_message_bytes=100_000)
     client = make()
     peer, events = peer_of(server), SimpleQueue()
@@ -417,15 +417,15 @@ def test_a_message_above_the_limit_is_an_error_and_nothing_else_breaks(make):
     assert client.call(peer, append(1, size=50_000), 10).success
 
 
-def test_as_much_as_a_go_leader_sends_at_once_is_taken(make):
-    """It counts 64 entries, whatever their size; of 1 MiB each, which is twice what it advises."""
+def test_full_size_batch_from_a_go_leader_is_accepted(make):
+    """hashicorp/raft batches 64 entries regardless of size. 1 MiB per entry is twice its recommended maximum."""
     server, client = make(Answering()), make()
     data = b"x" * 1024 * 1024
     entries = tuple(Log(number, 7, LogType.COMMAND, data) for number in range(1, 65))
     assert client.call(peer_of(server), AppendEntriesRequest(HEADER, 7, 0, 0, entries, 0), 60).success
 
 
-def test_a_handler_that_raises_is_an_error_at_the_caller(make, caplog):
+def test_handler_exception_is_returned_to_the_caller(make, caplog):
     class Broken:
         def receive(self, rpc):
             raise ValueError("a bug")
@@ -440,7 +440,7 @@ def test_a_handler_that_raises_is_an_error_at_the_caller(make, caplog):
 # ── streams ──
 
 
-def test_a_newer_pipeline_of_a_server_ends_the_older(make):
+def test_newer_pipeline_from_the_same_server_replaces_the_older(make):
     server = make(Answering())
     older, newer, other = SimpleQueue(), SimpleQueue(), SimpleQueue()
     client = make()
@@ -463,14 +463,14 @@ def test_a_newer_pipeline_of_a_server_ends_the_older(make):
     eventually(lambda: len(server._streams) == 2)
 
 
-def test_streams_never_take_the_workers_of_votes(make, monkeypatch):
+def test_streams_do_not_starve_vote_requests_of_workers(make, monkeypatch):
     monkeypatch.setattr(module, "_MAX_INBOUND_STREAMS", 4)
     server = make(Answering())
     client = make()
     events = [SimpleQueue() for _ in range(12)]
     for number, queue in enumerate(events):
         stream = client.pipeline(peer_of(server), queue.put, queue.put)
-        with suppress(TransportError):  # refused already
+        with suppress(TransportError):  # the stream may already have been rejected
             stream.send(append(1, header=RpcHeader(f"server{number}", "x")))
     outcomes = [queue.get(timeout=10) for queue in events]
     assert sum(isinstance(outcome, AppendEntriesResponse) for outcome in outcomes) >= 4
@@ -478,17 +478,17 @@ def test_streams_never_take_the_workers_of_votes(make, monkeypatch):
     assert client.call(peer_of(server), VOTE, 10) == GRANTED
 
 
-def test_a_stream_reads_ahead_but_not_for_ever(make, monkeypatch):
+def test_stream_read_ahead_is_bounded(make, monkeypatch):
     monkeypatch.setattr(grpc_server, "_MAX_UNANSWERED", 4)
     handler = Keeping()
     server, events = make(handler), SimpleQueue()
     stream = make().pipeline(peer_of(server), events.put, events.put)
     for number in range(20):
         stream.send(append(number))
-    waiting = [handler.received.get(timeout=10) for _ in range(4)]  # without any answer
+    waiting = [handler.received.get(timeout=10) for _ in range(4)]  # none has a response yet
     with pytest.raises(Empty):
         handler.received.get(timeout=0.1)
-    for rpc in reversed(waiting):  # answered out of order, sent in order
+    for rpc in reversed(waiting):  # responses are produced out of order but must be sent in order
         rpc.respond(answer_to(rpc.request))
     for _ in range(16):
         rpc = handler.received.get(timeout=10)
@@ -517,7 +517,7 @@ def names_of_new_threads(before):
     return sorted(t.name for t in set(threading.enumerate()) - before)
 
 
-def test_forgetting_a_peer_ends_its_threads(make):
+def test_forgetting_a_peer_stops_its_threads(make):
     server = make(Answering())
     client, events = make(), SimpleQueue()
     before = set(threading.enumerate())
@@ -531,7 +531,7 @@ def test_forgetting_a_peer_ends_its_threads(make):
     eventually(lambda: not any("consume" in name for name in names_of_new_threads(before)))
 
 
-def test_pipelines_leave_no_thread_behind(make):
+def test_pipelines_leak_no_threads(make):
     server, client = make(Answering()), make()
     assert client.call(peer_of(server), VOTE, 10) == GRANTED
     before = {t for t in threading.enumerate() if "spin" not in t.name}
@@ -542,7 +542,7 @@ def test_pipelines_leave_no_thread_behind(make):
         events.get(timeout=10)
         stream.close()
     nobody = Server("b", "127.0.0.1:1")
-    for _ in range(5):  # nor do those that never come to anything
+    for _ in range(5):  # pipelines that never connect must not leak threads either
         errors = SimpleQueue()
         client.pipeline(nobody, print, errors.put)
         assert isinstance(errors.get(timeout=10), TransportError)
@@ -552,7 +552,7 @@ def test_pipelines_leave_no_thread_behind(make):
     eventually(lambda: not names_of_new_threads(before))
 
 
-def test_a_server_serves_again_once_there_are_threads_again(make, monkeypatch):
+def test_server_recovers_after_failing_to_start_a_thread(make, monkeypatch):
     server, client = make(Answering()), make()
     spawn, refused = server._runtime.spawn, threading.Event()
 
@@ -568,7 +568,7 @@ def test_a_server_serves_again_once_there_are_threads_again(make, monkeypatch):
     assert client.call(peer_of(server), VOTE, 10) == GRANTED
 
 
-def test_a_pipeline_without_threads_is_an_error_and_the_next_one_works(make, monkeypatch):
+def test_pipeline_fails_if_its_thread_cannot_start_and_the_next_one_works(make, monkeypatch):
     client, peer, events = make(), peer_of(make(Answering())), SimpleQueue()
 
     def refuse(*args):
@@ -582,8 +582,8 @@ def test_a_pipeline_without_threads_is_an_error_and_the_next_one_works(make, mon
     assert isinstance(events.get(timeout=10), AppendEntriesResponse)
 
 
-def test_closing_while_calls_come_in(make):
-    """Every call ends, with an answer or a TransportError, and close() does not hang."""
+def test_close_during_incoming_calls_does_not_hang(make):
+    """Every call ends with a response or a TransportError."""
     server, client = make(Keeping()), make()
     outcomes = SimpleQueue()
 
@@ -630,7 +630,7 @@ stuck._handler.received.get(timeout=10)
 
 
 @pytest.mark.parametrize(("end", "status"), [("", 0), ("raise ValueError('oops')", 1), ("sys.exit(3)", 3)])
-def test_a_script_that_ends_without_closing_exits(end, status):
+def test_process_exits_without_closing_its_transports(end, status):
     ended = subprocess.run(
         [sys.executable, "-c", ABANDONING.format(root=ROOT, end=end)],
         timeout=30,
@@ -654,7 +654,7 @@ def test_importing_transports_does_not_import_grpc():
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory):
-    """Makes certificates, each call with an authority of its own."""
+    """A function that creates certificates, with a new CA for each call."""
     return lambda name: make_tls(tmp_path_factory.mktemp(name), name)
 
 
@@ -669,7 +669,7 @@ def test_mutual_tls(make, authority):
     assert "PRIVATE" not in repr(ours)
 
 
-def test_tls_material_that_cannot_work_is_refused(authority):
+def test_invalid_tls_material_is_rejected(authority):
     ours, foreign = authority("mine"), authority("yours")
     with pytest.raises(ConfigError, match="private_key is not PEM"):
         Tls(ours.certificate, b"secret", ours.ca)

@@ -1,4 +1,4 @@
-"""The network of one process, and the ways in which it fails."""
+"""Tests for the in-memory network and its fault injection."""
 
 import threading
 import time
@@ -76,43 +76,43 @@ class Stream:
         return self.events.get(timeout=10)
 
 
-def test_without_delay_the_callers_thread_does_everything(servers):
+def test_without_delay_delivery_runs_on_the_callers_thread(servers):
     before = threading.active_count()
     assert reachable(servers) == {"n1-n2", "n1-n3", "n2-n3"}
     stream = Stream(servers)
     stream.pipeline.send(append(1))
-    assert stream.events.get_nowait().last_log == 1  # answered before send() returned
+    assert stream.events.get_nowait().last_log == 1  # the response arrived before send() returned
     assert threading.active_count() == before
     assert set(servers["n2"]._handler.threads) == {threading.main_thread()}
 
 
-def test_a_partition_is_silence_and_heals(network, servers):
+def test_partition_drops_messages_until_healed(network, servers):
     network.partition(["n1"], ["n2", "n3"])
     assert reachable(servers) == {"n2-n3"}
-    network.partition(["n3"])  # replaces the other one; the rest is a group
+    network.partition(["n3"])  # replaces the previous partition; the unlisted servers form one group
     assert reachable(servers) == {"n1-n2"}
     network.heal()
     assert reachable(servers) == {"n1-n2", "n1-n3", "n2-n3"}
 
 
-def test_dropping_one_direction(network, servers):
+def test_messages_can_be_dropped_in_one_direction(network, servers):
     network.drop("n1", "n2")
     assert reachable(servers) == {"n1-n3", "n2-n3"}
-    assert not reaches(servers["n2"], "n1")  # the answer is lost
-    assert servers["n1"]._handler.threads  # the request was not
+    assert not reaches(servers["n2"], "n1")  # the response is lost
+    assert servers["n1"]._handler.threads  # but the request arrived
     network.heal()
     network.drop(dst="n3")
     assert reachable(servers) == {"n1-n2"}
 
 
-def test_dropping_by_a_predicate(network, servers):
+def test_messages_can_be_dropped_by_predicate(network, servers):
     network.drop("n1", "n2", lambda message: isinstance(message, RequestVoteRequest))
     assert not reaches(servers["n1"], "n2")
     assert reaches(servers["n2"], "n1")
     assert servers["n1"].call(Server("n2", "n2"), append(5), 10).last_log == 5
 
 
-def test_dropping_by_chance(network, servers):
+def test_messages_can_be_dropped_with_a_probability(network, servers):
     network.drop("n1", "n2", 0.5)
     stream_breaks = 0
     for _ in range(200):
@@ -123,7 +123,7 @@ def test_dropping_by_chance(network, servers):
 
 
 @pytest.mark.parametrize("lost", [("n1", "n2"), ("n2", "n1")], ids=["request", "answer"])
-def test_a_pipeline_that_loses_a_message_breaks(network, servers, lost):
+def test_pipeline_fails_when_a_message_is_lost(network, servers, lost):
     stream = Stream(servers)
     stream.pipeline.send(append(1))
     network.drop(*lost)
@@ -135,7 +135,7 @@ def test_a_pipeline_that_loses_a_message_breaks(network, servers, lost):
     assert stream.events.empty()
 
 
-def test_delays_keep_the_order_of_a_stream(network, servers):
+def test_delays_preserve_the_order_of_a_stream(network, servers):
     delays = iter([0.02, 0.001] * 1000)
     network.delay(lambda src, dst: next(delays))
     stream = Stream(servers)
@@ -147,14 +147,14 @@ def test_delays_keep_the_order_of_a_stream(network, servers):
     assert [stream.next().last_log for _ in range(40)] == list(range(40))
 
 
-def test_a_delay_takes_as_long_as_it_says_each_way(network, servers):
+def test_delay_applies_in_each_direction(network, servers):
     network.delay(0.03)
     began = time.monotonic()
     assert servers["n1"].call(Server("n2", "n2"), VOTE, 10) == GRANTED
     assert time.monotonic() - began >= 0.06
 
 
-def test_a_partition_stops_what_is_on_its_way(network, servers):
+def test_partition_drops_messages_in_flight(network, servers):
     network.delay(0.05)
     stream = Stream(servers)
     stream.pipeline.send(append(1))
@@ -163,7 +163,7 @@ def test_a_partition_stops_what_is_on_its_way(network, servers):
     assert not servers["n2"]._handler.threads
 
 
-def test_the_thread_of_delays_ends_with_the_last_transport(network):
+def test_delay_thread_stops_when_the_last_transport_closes(network):
     a, b = InmemTransport(network, "a"), InmemTransport(network, "b")
     b.serve(Answering())
     network.delay(0.001)
@@ -175,7 +175,7 @@ def test_the_thread_of_delays_ends_with_the_last_transport(network):
     for thread in courier:
         thread.join(10)
         assert not thread.is_alive()
-    # And the network can be used again.
+    # The network can still be used afterward.
     again, other = InmemTransport(network, "a"), InmemTransport(network, "b")
     other.serve(Answering())
     assert again.call(Server("b", "b"), VOTE, 10) == GRANTED
@@ -183,14 +183,14 @@ def test_the_thread_of_delays_ends_with_the_last_transport(network):
     other.close()
 
 
-def test_an_address_is_taken_until_its_transport_closes(network, servers):
+def test_address_is_in_use_until_its_transport_closes(network, servers):
     with pytest.raises(TransportError, match="n1 is already in use"):
         InmemTransport(network, "n1")
     servers["n1"].close()
     InmemTransport(network, "n1").close()
 
 
-def test_a_server_that_is_not_there_refuses_at_once(network, servers):
+def test_call_to_an_unknown_address_fails_immediately(network, servers):
     began = time.monotonic()
     with pytest.raises(
         TransportError, match="RequestVoteRequest to x at n9: no server is listening at this address"
@@ -201,7 +201,7 @@ def test_a_server_that_is_not_there_refuses_at_once(network, servers):
     assert time.monotonic() - began < 10
 
 
-def test_messages_are_handed_over_as_they_are(network):
+def test_messages_are_delivered_without_copying(network):
     received = SimpleQueue()
 
     class Handler:
@@ -217,7 +217,7 @@ def test_messages_are_handed_over_as_they_are(network):
     b.close()
 
 
-def test_answers_out_of_order_are_delivered_in_order(network):
+def test_out_of_order_responses_are_delivered_in_order(network):
     kept = []
 
     class Keeping:

@@ -1,4 +1,4 @@
-"""Snapshots in one process: what the network of a test does to them."""
+"""Tests for snapshots over the in-memory network under injected faults."""
 
 import threading
 from io import BytesIO
@@ -13,7 +13,7 @@ from pyraft.transport import InmemNetwork, InmemTransport
 
 HEADER = RpcHeader("n1", "n1")
 ANSWER = InstallSnapshotResponse(HEADER, 7, True)
-DATA = bytes(range(256)) * 4096  # 8 pieces
+DATA = bytes(range(256)) * 4096  # 8 chunks
 
 
 class Storing:
@@ -69,13 +69,13 @@ def broken(servers):
     return str(outcome)
 
 
-def test_nobody_there_is_an_error_that_names_the_peer(servers):
+def test_snapshot_to_an_unknown_address_fails_and_names_the_peer(servers):
     with pytest.raises(TransportError, match="snapshot to n9 at n9: no server is listening at this address"):
         send(servers, "n9")
 
 
 @pytest.mark.parametrize("number", [1, 2, 8, 9])  # 9: the end of the stream
-def test_a_piece_that_is_lost_breaks_the_stream_on_both_sides(network, servers, number):
+def test_lost_chunk_fails_the_stream_on_both_sides(network, servers, number):
     seen = []
 
     def lost(message):
@@ -89,7 +89,7 @@ def test_a_piece_that_is_lost_breaks_the_stream_on_both_sides(network, servers, 
     assert "a message was lost" in broken(servers)
 
 
-def test_a_request_that_is_lost_never_reaches_the_handler(network, servers):
+def test_lost_request_never_reaches_the_handler(network, servers):
     network.drop(dst="n2", when=lambda message: isinstance(message, InstallSnapshotRequest))
     with pytest.raises(TransportError, match="a message was lost"):
         send(servers)
@@ -97,14 +97,14 @@ def test_a_request_that_is_lost_never_reaches_the_handler(network, servers):
 
 
 @pytest.mark.parametrize("answer", [ANSWER, RaftError("no")])
-def test_an_answer_that_is_lost_is_an_error(network, servers, answer):
+def test_lost_response_raises_transport_error(network, servers, answer):
     handler(servers).receive_snapshot = lambda request, source: answer
     network.drop(dst="n1")
     with pytest.raises(TransportError, match="the response was lost"):
         send(servers)
 
 
-def test_a_partition_breaks_a_snapshot_that_is_on_its_way(network, servers):
+def test_partition_fails_a_snapshot_in_flight(network, servers):
     waiting = handler(servers)
     waiting.go_on.clear()
     outcome = SimpleQueue()
@@ -123,14 +123,14 @@ def test_a_partition_breaks_a_snapshot_that_is_on_its_way(network, servers):
     assert send(servers, "n3") == ANSWER
 
 
-def test_a_delay_keeps_the_order(network, servers):
+def test_delays_preserve_chunk_order(network, servers):
     delays = iter(range(100, 0, -1))
     network.delay(lambda src, dst: next(delays) / 10_000)
     assert send(servers) == ANSWER
     assert handler(servers).outcomes.get(timeout=10) == DATA
 
 
-def test_a_source_may_use_its_buffer_again(servers):
+def test_source_may_reuse_its_buffer(servers):
     class Reusing(BytesIO):
         buffer = bytearray(10**6)
 
@@ -143,12 +143,12 @@ def test_a_source_may_use_its_buffer_again(servers):
     waiting = handler(servers)
     waiting.go_on.clear()
     threading.Timer(0.02, waiting.go_on.set).start()
-    data = bytes(reversed(DATA[: 2**17])) + DATA[2**17 :]  # the first piece is another than the second
+    data = bytes(reversed(DATA[: 2**17])) + DATA[2**17 :]  # make the first chunk differ from the second
     servers["n1"].install_snapshot(Server("n2", "n2"), request, Reusing(data), 20.0, lambda: False)
     assert waiting.outcomes.get(timeout=10) == data
 
 
-def test_a_restarted_receiver_does_not_go_on_with_half_a_snapshot(network, servers):
+def test_restarted_receiver_does_not_resume_a_partial_snapshot(network, servers):
     waiting = handler(servers)
     waiting.go_on.clear()
     outcome = SimpleQueue()

@@ -1,4 +1,4 @@
-"""A running server gets what it should not get: it answers as Go would, or hangs up, and goes on."""
+"""Tests that a server survives invalid requests, and responds as hashicorp/raft does or disconnects."""
 
 import socket
 import tracemalloc
@@ -28,7 +28,7 @@ GOS_TEXT = "operation not supported with current protocol version"
 
 @pytest.fixture(params=["tcp", "grpc"])
 def cluster(request):
-    """One server that leads."""
+    """A single-server cluster that has elected its leader."""
     over = {f"over_{request.param}": True}
     with Cluster(["n1"], settings=config(ALONE), **over) as cluster:
         cluster.start()
@@ -56,7 +56,7 @@ def requests(header, term):
 
 @pytest.fixture
 def keeps_leading(cluster):
-    """What is refused must not even cost the leader its office: nobody may act upon it."""
+    """Assert after the test that the rejected requests did not make the leader step down or change its term."""
     raft = cluster.leader().raft
     roles = raft.leadership_changes()
     term = raft.term
@@ -68,7 +68,7 @@ def keeps_leading(cluster):
 
 
 @pytest.mark.parametrize("version", [-1, 1, 4])
-def test_a_protocol_version_of_another_age_gets_gos_error(cluster, stranger, keeps_leading, version):
+def test_unsupported_protocol_version_gets_the_same_error_as_in_go(cluster, stranger, keeps_leading, version):
     peer = Server("n1", cluster.members["n1"].address)
     header = RpcHeader("n9", "10.0.0.9:7000", version)
 
@@ -80,7 +80,7 @@ def test_a_protocol_version_of_another_age_gets_gos_error(cluster, stranger, kee
         stranger.install_snapshot(peer, offer, BytesIO(b"12345"), 30, lambda: False)
 
 
-def test_a_term_beyond_all_bounds_is_believed_by_nobody(cluster, stranger, keeps_leading):
+def test_out_of_range_term_is_rejected(cluster, stranger, keeps_leading):
     peer = Server("n1", cluster.members["n1"].address)
     header = RpcHeader("n9", "10.0.0.9:7000")
 
@@ -95,7 +95,7 @@ def test_a_term_beyond_all_bounds_is_believed_by_nobody(cluster, stranger, keeps
             stranger.install_snapshot(peer, offer, BytesIO(b"12345"), 30, lambda: False)
 
 
-def test_the_error_is_on_the_wire_as_go_writes_it(cluster):
+def test_error_has_the_same_wire_format_as_in_go(cluster):
     request = requests(RpcHeader("n9", "10.0.0.9:7000", 9), 99)[1]
     address = cluster.members["n1"].address
     if cluster.over_tcp:
@@ -120,7 +120,7 @@ def test_a_candidate_of_another_cluster_gets_no_vote_and_changes_no_term(cluster
     assert server.raft.term == term
 
 
-def test_a_leader_of_another_cluster_is_refused_with_the_reason(cluster, stranger, keeps_leading):
+def test_leader_of_another_cluster_is_rejected_with_a_reason(cluster, stranger, keeps_leading):
     server = cluster.members["n1"]
     peer = Server("n1", server.address)
     header = RpcHeader("of-another-cluster", "10.0.0.9:7000")
@@ -133,7 +133,7 @@ def test_a_leader_of_another_cluster_is_refused_with_the_reason(cluster, strange
 
 
 @pytest.mark.parametrize("address", ["nonsense", "host:port", "10.0.0.1:99999", "[::1", ":", "a b:1"])
-def test_a_member_whose_address_is_none_is_refused_and_does_no_harm(cluster, address):
+def test_adding_a_member_with_an_invalid_address_is_rejected(cluster, address):
     leader = cluster.leader()
     with pytest.raises(ConfigError, match="'n2' cannot be a member"):
         leader.raft.add_nonvoter("n2", address).result(30)
@@ -151,7 +151,7 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("garbage", GARBAGE.values(), ids=GARBAGE)
-def test_garbage_costs_the_connection_and_bounded_memory(garbage):
+def test_garbage_closes_the_connection_and_uses_bounded_memory(garbage):
     with Cluster(["n1"], settings=config(ALONE), over_tcp=True) as cluster:
         cluster.start()
         leader = cluster.leader()

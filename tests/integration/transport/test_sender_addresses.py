@@ -1,4 +1,4 @@
-"""Requests name their sender by id and address; one of them may be missing, or not what the cluster has."""
+"""Tests for requests whose sender id is missing, or whose sender address differs from the configuration."""
 
 from contextlib import closing
 
@@ -18,21 +18,21 @@ MEMBERS = Configuration.of_voters({"n1": "n1:1", "n2": "n2:1", "n3:1": "n3:1"})
     ("sent", "means"),
     [
         (("n2:1", "n2:1"), "n2"),
-        (("n3:1", "n3:1"), "n3:1"),  # ids are addresses in some Go clusters
+        (("n3:1", "n3:1"), "n3:1"),  # some Go clusters use addresses as ids
         (("n2", "n2:1"), "n2"),
         (("n9:1", "n9:1"), "n9:1"),
         (("", ""), ""),
     ],
 )
-def test_a_sender_without_an_id_is_known_by_its_address(sent, means):
+def test_sender_without_an_id_is_identified_by_its_address(sent, means):
     request = with_sender(RequestVoteRequest(RpcHeader(*sent), 5, 1, 1), MEMBERS)
     assert (request.header.id, request.header.addr) == (means, sent[1])
 
 
 def test_a_member_of_an_old_go_version_is_elected_and_followed(tmp_path):
-    """Before 1.3.7 it sends its address, and no id."""
+    """Before version 1.3.7, hashicorp/raft sends its address but no id."""
     network, members = InmemNetwork(), {"n1": "n1:1", "n2": "n2:1"}
-    old = RpcHeader("n2:1", "n2:1")  # as transports decode it
+    old = RpcHeader("n2:1", "n2:1")  # the transports decode a missing id as the address
     with closing(InmemTransport(network, "n2:1")) as go:
         store_of = {"fsm": Recorder(), "transport": InmemTransport(network, "n1:1"), "config": config(60.0)}
         with Raft.open(tmp_path / "n1", id="n1", **store_of) as raft:
@@ -43,7 +43,7 @@ def test_a_member_of_an_old_go_version_is_elected_and_followed(tmp_path):
             assert (raft.leader_id, raft.leader_address) == ("n2", "n2:1")
 
 
-def test_a_leader_names_a_member_that_gives_another_address_as_its_own(tmp_path):
+def test_leader_reports_a_member_that_advertises_a_different_address(tmp_path):
     def start(id, transport, **options):
         return Raft.open(
             tmp_path / id, id=id, fsm=Recorder(), transport=transport, config=config(0.3), **options
@@ -62,10 +62,10 @@ def test_a_leader_names_a_member_that_gives_another_address_as_its_own(tmp_path)
 
 
 class Named:
-    """A member that the cluster knows by name, and that calls itself by number.
+    """A member that is configured by host name but advertises its IP address.
 
     Attributes:
-        times: heartbeats that it was sent.
+        times: The number of heartbeats received.
     """
 
     def __init__(self, address, is_go):
@@ -81,13 +81,16 @@ class Named:
             return
         self.times += request.is_heartbeat
         self._held = max(self._held, request.prev_log_entry + len(request.entries))
-        hint = 0 if self._is_go else self._held + 1  # which Go does not know
+        hint = 0 if self._is_go else self._held + 1  # hashicorp/raft sends no hint
         rpc.respond(AppendEntriesResponse(self._header, request.term, self._held, True, hint_index=hint))
 
 
 @pytest.mark.parametrize("is_go", [True, False])
-def test_only_who_could_give_a_name_is_asked_for_it(tmp_path, is_go):
-    """Go's own transport gives an IP, whatever it is told; an IP in the cluster may be another machine's tomorrow."""
+def test_address_mismatch_is_not_reported_for_a_go_member(tmp_path, is_go):
+    """Go's transport always advertises an IP address.
+
+    The leader must not suggest configuring that address, because it may later belong to another machine.
+    """
     ours = TcpTransport("127.0.0.1:0")
     with closing(TcpTransport("127.0.0.1:0")) as theirs:
         number = theirs.local_address

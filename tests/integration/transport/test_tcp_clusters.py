@@ -1,10 +1,10 @@
-"""Whole clusters over TCP."""
+"""Tests for complete clusters over the TCP transport."""
 
 from pyraft.transport import TcpTransport
 from tests.support.clusters import PATIENCE, Cluster, config, eventually, leaves_no_thread
 
 
-def test_a_cluster_over_tcp_writes_and_survives_its_leader(tmp_path):
+def test_tcp_cluster_commits_writes_and_survives_leader_failure(tmp_path):
     settings = config(0.5, max_append_entries=64)
     with leaves_no_thread(), Cluster(root=tmp_path, settings=settings, over_tcp=True) as cluster:
         cluster.start()
@@ -18,7 +18,7 @@ def test_a_cluster_over_tcp_writes_and_survives_its_leader(tmp_path):
         cluster.check_nothing_lost()
 
 
-def test_a_server_that_comes_late_gets_a_snapshot_over_tcp(tmp_path):
+def test_lagging_follower_receives_a_snapshot_over_tcp(tmp_path):
     settings = config(1.0, snapshot_threshold=20, snapshot_interval=0.02, trailing_logs=5)
     with leaves_no_thread(), Cluster(root=tmp_path, settings=settings, over_tcp=True) as cluster:
         cluster.start().write(3)
@@ -26,7 +26,7 @@ def test_a_server_that_comes_late_gets_a_snapshot_over_tcp(tmp_path):
         cluster.stop(away.id)
         others = [id for id in cluster.members if id != away.id]
         cluster.write(60, among=others, size=50_000)
-        # Restarted, so that the old entries are not in their memory either.
+        # Restart the other servers, so that the compacted entries are not cached in memory either.
         for id in others:
             eventually(lambda id=id: cluster.members[id].raft.status().first_index > 20, "the log is cut")
         cluster.stop(*others)
@@ -36,7 +36,7 @@ def test_a_server_that_comes_late_gets_a_snapshot_over_tcp(tmp_path):
         assert away.raft.status().snapshot_index > 3
 
 
-def test_a_server_over_tcp_reads_what_was_written(tmp_path):
+def test_follower_read_over_tcp_sees_acknowledged_writes(tmp_path):
     with leaves_no_thread(), Cluster(root=tmp_path, settings=config(0.5), over_tcp=True) as cluster:
         cluster.start()
         cluster.write(3)

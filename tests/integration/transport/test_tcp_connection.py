@@ -1,4 +1,4 @@
-"""A connection's bytes arrive whole and in order, though nobody waits while they are sent."""
+"""Tests that a TCP connection delivers bytes intact and in order without blocking the sender."""
 
 import errno
 import socket
@@ -27,12 +27,12 @@ def pair():
         yield connection, plain
 
 
-def test_what_the_connection_does_not_take_at_once_follows_in_order(pair):
+def test_data_beyond_the_socket_buffer_is_sent_later_in_order(pair):
     connection, plain = pair
     pieces = [bytes([number]) * 3_000_000 for number in range(10)]
     pieces[5:5] = [b"small"] * 3
     for piece in pieces:
-        connection.put(piece)  # returns, though nobody reads
+        connection.put(piece)  # returns although the peer is not reading
     sent = b"".join(pieces)
     received = bytearray()
     while len(received) < len(sent):
@@ -42,7 +42,7 @@ def test_what_the_connection_does_not_take_at_once_follows_in_order(pair):
     assert plain.recv(100) == b"and on"
 
 
-def test_to_abort_wakes_who_receives_and_who_sends(pair):
+def test_abort_wakes_receivers_and_senders(pair):
     connection, _ = pair
     connection.put(bytes(30_000_000))
     connection.abort()
@@ -56,14 +56,14 @@ def refuse(job):
     raise RuntimeError("can't start new thread")
 
 
-def test_a_connection_breaks_if_no_thread_can_send_the_rest(pair, monkeypatch):
+def test_connection_fails_if_no_thread_can_send_the_remainder(pair, monkeypatch):
     connection, _ = pair
     monkeypatch.setattr(connection, "_submit", refuse)
     connection.put(bytes(30_000_000))
     assert connection.receive(20) == b""
 
 
-def test_so_it_does_if_none_can_send_what_was_put_while_another_sent(pair, monkeypatch):
+def test_connection_fails_if_no_thread_can_send_data_queued_during_a_send(pair, monkeypatch):
     connection, plain = pair
     monkeypatch.setattr(connection, "_submit", refuse)
     monkeypatch.setattr(connection, "_send_all", lambda data: connection.put(b"meanwhile"))
@@ -75,7 +75,7 @@ def test_so_it_does_if_none_can_send_what_was_put_while_another_sent(pair, monke
 
 
 class OnThePeersPort(socket.socket):
-    """The system may give a connection any free port to come from: here it is the peer's own."""
+    """A socket whose source port is the destination port, which the kernel may pick if that port is free."""
 
     def connect(self, address):
         self.bind(address)
@@ -91,8 +91,8 @@ def free_address():
         return listener.getsockname()
 
 
-def test_a_connection_never_meets_itself(monkeypatch):
-    """Its own request would come back, and be taken for an answer of a peer that is down."""
+def test_tcp_self_connect_is_treated_as_connection_refused(monkeypatch):
+    """The request would otherwise be echoed back and mistaken for a response from a peer that is down."""
     address = free_address()
     monkeypatch.setattr(tcp_connection.socket, "socket", OnThePeersPort)
     connection = Connection(ThreadRuntime(), submit, 20.0)
@@ -100,11 +100,11 @@ def test_a_connection_never_meets_itself(monkeypatch):
         connection.connect(addresses_of(address), ThreadRuntime().now() + 20)
     monkeypatch.undo()
     with socket.create_server(address, reuse_port=False):
-        pass  # the peer can start at once: nothing is left on its port
+        pass  # the port is free, so the peer can start immediately
 
 
 class Clock(ThreadRuntime):
-    """Time passes only where somebody waits in vain."""
+    """A runtime whose clock advances only when a connection attempt times out."""
 
     seconds = 0.0
 
@@ -112,8 +112,8 @@ class Clock(ThreadRuntime):
         return self.seconds
 
 
-def test_an_address_that_says_nothing_leaves_time_for_the_next(monkeypatch):
-    """A host may have one where packets vanish, as behind a firewall that knows no IPv6."""
+def test_unresponsive_address_leaves_time_to_try_the_next(monkeypatch):
+    """Packets to one of a host's addresses may be dropped, for example by a firewall that blocks IPv6."""
     silent, clock = ("127.0.0.1", 1), Clock()
 
     class Swallowed(socket.socket):
@@ -132,7 +132,7 @@ def test_an_address_that_says_nothing_leaves_time_for_the_next(monkeypatch):
     assert clock.seconds < 60
 
 
-def test_a_system_of_32_bits_with_times_of_64_gets_16_bytes_for_a_timeout():
+def test_timeout_uses_16_bytes_on_32_bit_systems_with_64_bit_time():
     given = []
 
     class Socket:

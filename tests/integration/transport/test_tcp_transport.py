@@ -1,4 +1,4 @@
-"""Bad days of the TCP transport: each ends soon, with a TransportError or a line in the log that helps."""
+"""Tests that failures of the TCP transport surface promptly as a descriptive TransportError or log line."""
 
 import io
 import os
@@ -54,7 +54,7 @@ ROOT = Path(__file__).parents[3]
 
 
 class Answering:
-    """Grants votes, acknowledges appends, reads snapshots."""
+    """A handler that grants votes, acknowledges appends and reads snapshots."""
 
     def receive(self, rpc):
         rpc.respond(answer_to(rpc.request))
@@ -67,7 +67,7 @@ class Answering:
 
 
 class Keeping:
-    """Keeps what it is asked."""
+    """A handler that queues requests without responding."""
 
     def __init__(self):
         self.received = SimpleQueue()
@@ -128,7 +128,7 @@ def connect(transport):
 
 
 def rest_of(sock):
-    """What the other side sends until it closes."""
+    """Read from ``sock`` until the peer closes the connection."""
     data = b""
     with suppress(ConnectionResetError):
         while piece := sock.recv(4096):
@@ -136,18 +136,18 @@ def rest_of(sock):
     return data
 
 
-def test_it_keeps_every_promise_of_a_transport():
+def test_transport_contract_holds():
     check_transport(lambda: (TcpTransport("127.0.0.1:0"), TcpTransport("127.0.0.1:0")))
 
 
-def test_it_keeps_them_without_a_pool():
+def test_transport_contract_holds_without_a_pool():
     check_transport(lambda: tuple(TcpTransport("127.0.0.1:0", max_pool=0, timeout=5) for _ in "ab"))
 
 
 # ── addresses ──
 
 
-def test_a_taken_port_is_refused_at_once_and_the_text_helps(make):
+def test_port_in_use_fails_immediately_with_a_reason(make):
     taken = make().local_address
     with pytest.raises(TransportError) as refused:
         TcpTransport(taken)
@@ -155,7 +155,7 @@ def test_a_taken_port_is_refused_at_once_and_the_text_helps(make):
     assert "in use" in str(refused.value)
 
 
-def test_a_port_is_free_again_after_close_served_or_not(make):
+def test_close_frees_the_port_whether_or_not_serving(make):
     for handler in (None, Answering()):
         first = make(handler)
         address = first.local_address
@@ -178,7 +178,7 @@ def test_an_unspecified_address_is_not_advertised(bind):
 
 
 @pytest.mark.parametrize("bind", ["", "localhost", "127.0.0.1", "127.0.0.1:x", "127.0.0.1:70000", "::1:80"])
-def test_what_is_no_address_is_refused(bind):
+def test_invalid_bind_address_is_rejected(bind):
     with pytest.raises(ConfigError, match="is not host:port"):
         TcpTransport(bind)
 
@@ -186,13 +186,13 @@ def test_what_is_no_address_is_refused(bind):
 @pytest.mark.parametrize(
     "options", [{"max_pool": -1}, {"max_pool": True}, {"timeout": 0}, {"timeout": float("nan")}]
 )
-def test_numbers_that_make_no_sense_are_refused(options):
+def test_invalid_pool_size_and_timeout_are_rejected(options):
     with pytest.raises(ConfigError, match=next(iter(options))):
         TcpTransport("127.0.0.1:0", **options)
 
 
 @pytest.mark.parametrize("address", ["", "not an address", "127.0.0.1:99999", "a..b:1", "no-such.invalid:7"])
-def test_an_address_that_is_none_is_a_transport_error(make, address):
+def test_invalid_peer_address_raises_transport_error(make, address):
     transport = make()
     with pytest.raises(TransportError):
         transport.call(Server("b", address), VOTE, 2)
@@ -202,7 +202,7 @@ def test_an_address_that_is_none_is_a_transport_error(make, address):
         assert isinstance(errors.get(timeout=10), TransportError)
 
 
-def test_names_are_looked_up(make):
+def test_host_names_are_resolved(make):
     server = make(Answering())
     port = server.local_address.rpartition(":")[2]
     assert make().call(Server("b", f"localhost:{port}"), VOTE, 10) == GRANTED
@@ -210,7 +210,7 @@ def test_names_are_looked_up(make):
 
 @pytest.fixture
 def silent_name_server(monkeypatch):
-    """Nobody says where slow.test is until the event is set; what it was asked is in ``asked``."""
+    """An event that blocks DNS lookups of slow.test until it is set. Its ``asked`` list records the lookups."""
     look_up, answers = socket.getaddrinfo, threading.Event()
     answers.asked = []
 
@@ -226,7 +226,7 @@ def silent_name_server(monkeypatch):
     answers.set()
 
 
-def test_a_name_is_asked_for_once_however_many_attempts_wait_for_it(make, silent_name_server):
+def test_attempts_share_one_pending_dns_lookup(make, silent_name_server):
     server = make(Answering())
     peer = Server("b", f"slow.test:{server.local_address.rpartition(':')[2]}")
     transport = make()
@@ -240,7 +240,7 @@ def test_a_name_is_asked_for_once_however_many_attempts_wait_for_it(make, silent
     assert transport.call(peer, VOTE, 10) == GRANTED
 
 
-def test_closing_waits_for_no_name_server(make, silent_name_server):
+def test_close_does_not_wait_for_a_dns_lookup(make, silent_name_server):
     transport = make()
     transport.pipeline(Server("b", "slow.test:7"), print, print)
     eventually(lambda: silent_name_server.asked)
@@ -253,7 +253,7 @@ def test_closing_waits_for_no_name_server(make, silent_name_server):
 # ── connections ──
 
 
-def test_calls_use_one_connection_again_and_keep_no_more_than_the_pool(make):
+def test_calls_reuse_connections_up_to_the_pool_size(make):
     server, client = make(Answering()), make(max_pool=1)
     for _ in range(5):
         assert client.call(peer_of(server), VOTE, 10) == GRANTED
@@ -271,7 +271,7 @@ def test_calls_use_one_connection_again_and_keep_no_more_than_the_pool(make):
     assert client.call(peer_of(server), VOTE, 10) == GRANTED
 
 
-def test_a_peer_that_comes_back_is_reached_at_once_in_spite_of_old_connections(make):
+def test_restarted_peer_is_reached_despite_stale_pooled_connections(make):
     server, client = make(Answering()), make()
     peer = peer_of(server)
     assert client.call(peer, VOTE, 10) == GRANTED
@@ -289,7 +289,7 @@ def test_a_peer_that_comes_back_is_reached_at_once_in_spite_of_old_connections(m
             assert client.call(peer, VOTE, 10) == GRANTED
 
 
-def test_only_so_many_connections_are_served_and_nameless_ones_give_way(make, monkeypatch):
+def test_unidentified_connections_are_evicted_at_the_inbound_limit(make, monkeypatch):
     monkeypatch.setattr(module, "_MAX_INBOUND", 2)
     server, client = make(Answering()), make()
     with connect(server) as first, connect(server):
@@ -299,7 +299,7 @@ def test_only_so_many_connections_are_served_and_nameless_ones_give_way(make, mo
 
 
 class Exhausted:
-    """A listening socket whose program is out of descriptors, for the first ``failures`` tries."""
+    """A listening socket whose first ``failures`` accepts fail for lack of file descriptors."""
 
     def __init__(self, listener, failures):
         self._listener, self.failures = listener, failures
@@ -314,7 +314,7 @@ class Exhausted:
         return getattr(self._listener, name)
 
 
-def test_a_listener_that_cannot_accept_pauses_and_tries_again(make, caplog):
+def test_listener_backs_off_and_retries_when_accept_fails(make, caplog):
     server = make()
     server._listener = Exhausted(server._listener, failures=3)
     pauses = SimpleQueue()
@@ -328,7 +328,7 @@ def test_a_listener_that_cannot_accept_pauses_and_tries_again(make, caplog):
     assert caplog.text.count("failed to accept a connection") == 3
 
 
-# ── peers of another kind ──
+# ── foreign and misbehaving peers ──
 
 GARBAGE = {
     "http": b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -341,7 +341,7 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("garbage", GARBAGE.values(), ids=GARBAGE)
-def test_garbage_closes_the_connection_with_a_line_in_the_log(make, caplog, garbage):
+def test_garbage_closes_the_connection_and_is_logged(make, caplog, garbage):
     server, client = make(Answering()), make()
     with connect(server) as stranger:
         stranger.sendall(garbage)
@@ -352,7 +352,7 @@ def test_garbage_closes_the_connection_with_a_line_in_the_log(make, caplog, garb
     eventually(lambda: len(server._inbound) == 1)
 
 
-def test_half_a_message_closes_the_connection_once_nothing_more_comes(make, caplog):
+def test_incomplete_message_closes_the_connection_after_a_timeout(make, caplog):
     server = make(Answering(), timeout=0.2)
     with connect(server) as stranger:
         stranger.sendall(wire.encode_request(VOTE)[:-1])
@@ -365,7 +365,7 @@ def test_half_a_message_closes_the_connection_once_nothing_more_comes(make, capl
 
 @pytest.fixture
 def silences(monkeypatch):
-    """Every wait for bytes is in vain a few times first."""
+    """Make three out of every four ``receive`` calls time out."""
     real = module.Connection.receive
     seen = []
 
@@ -379,7 +379,7 @@ def silences(monkeypatch):
     return seen
 
 
-def test_a_silent_connection_may_stay(make, silences):
+def test_idle_connection_stays_open(make, silences):
     server = make(Answering())
     with connect(server) as quiet:
         for _ in range(2):
@@ -388,7 +388,7 @@ def test_a_silent_connection_may_stay(make, silences):
     assert len(silences) >= 8
 
 
-def test_a_value_that_is_none_is_answered_by_an_error_and_the_connection_goes_on(make):
+def test_invalid_field_gets_an_error_and_the_connection_stays_open(make):
     server = make(Answering())
     with connect(server) as stranger:
         stranger.sendall(b"\x01" + tcp_values.pack({"Term": "seven"}) + wire.encode_request(VOTE))
@@ -398,7 +398,7 @@ def test_a_value_that_is_none_is_answered_by_an_error_and_the_connection_goes_on
         assert wire.read_answer(stream, wire.call_of(VOTE)) == GRANTED
 
 
-def test_an_error_of_the_handler_is_on_the_wire_word_for_word(make):
+def test_handler_error_is_sent_verbatim(make):
     keeping = Keeping()
     server = make(keeping)
     with connect(server) as go:
@@ -412,7 +412,7 @@ def test_an_error_of_the_handler_is_on_the_wire_word_for_word(make):
         )
 
 
-def test_a_handler_that_raises_what_it_should_not_is_an_error_that_says_so(make, caplog):
+def test_unexpected_handler_exception_is_returned_and_logged(make, caplog):
     class Failing:
         def receive(self, rpc):
             raise ValueError("oops 42")
@@ -429,7 +429,7 @@ def test_a_handler_that_raises_what_it_should_not_is_an_error_that_says_so(make,
 
 @pytest.fixture
 def go_server():
-    """Like Go's: hangs up on calls that it does not know, grants votes."""
+    """A server that, like hashicorp/raft, grants votes and closes the connection on unknown RPCs."""
 
     def serve():
         while True:
@@ -440,7 +440,7 @@ def go_server():
             with sock:
                 data = sock.recv(65536)
                 asked.append(data[0])
-                if data[0] < 4:  # an old one, without pre-votes
+                if data[0] < 4:  # an old version without pre-vote
                     sock.sendall(wire.encode_answer(wire.call_of(VOTE), GRANTED))
 
     asked = []
@@ -456,20 +456,20 @@ def go_server():
 @pytest.mark.parametrize(
     "request_", [StandingRequest(HEADER), ReadIndexRequest(HEADER), AskRequest(HEADER, "b", b"?")]
 )
-def test_a_go_server_does_not_know_our_calls(make, go_server, request_):
+def test_pyraft_rpcs_to_a_go_server_raise_unsupported_protocol_error(make, go_server, request_):
     peer, asked = go_server
     client = make()
     with pytest.raises(UnsupportedProtocolError, match="does not support this RPC"):
         client.call(peer, request_, 10)
-    assert len(asked) == 3  # twice, and whether it answers anything
+    assert len(asked) == 3  # two attempts, and a probe to see whether the peer responds at all
     assert client.call(peer, VOTE, 10) == GRANTED
 
 
 @pytest.mark.parametrize(
     "request_", [StandingRequest(HEADER), ReadIndexRequest(HEADER), AskRequest(HEADER, "b", b"?")]
 )
-def test_who_hangs_up_on_every_call_is_no_server_that_does_not_know_it(make, request_):
-    """A proxy before a server that is down, which may come back, or another one lead."""
+def test_peer_that_drops_every_call_is_not_mistaken_for_a_go_server(make, request_):
+    """The peer may be a proxy for a server that is down. That server may restart, or another may be elected."""
 
     def serve():
         with suppress(OSError):
@@ -488,7 +488,7 @@ def test_who_hangs_up_on_every_call_is_no_server_that_does_not_know_it(make, req
         thread.join(10)
 
 
-def test_a_go_server_is_not_asked_over_and_over_what_it_does_not_know(make, go_server, monkeypatch):
+def test_unsupported_rpcs_are_not_sent_repeatedly_to_a_go_server(make, go_server, monkeypatch):
     peer, asked = go_server
     client = make()
 
@@ -504,7 +504,7 @@ def test_a_go_server_is_not_asked_over_and_over_what_it_does_not_know(make, go_s
     assert ask() == 12
 
 
-def test_an_older_server_that_does_not_know_questions_is_still_asked_for_its_read_index(make):
+def test_older_server_without_ask_rpc_still_gets_read_index_requests(make):
     client, peer = make(), peer_of(make(Answering()))
     for _ in range(2):
         client._connect(peer).hung_up_on(wire.call_of(AskRequest(HEADER, "b")))
@@ -513,7 +513,7 @@ def test_an_older_server_that_does_not_know_questions_is_still_asked_for_its_rea
     assert not client._connect(peer).is_stranger_to(wire.call_of(READ_INDEX))
 
 
-def test_a_question_on_which_the_connection_breaks_is_not_asked_twice(make):
+def test_ask_request_is_not_resent_after_the_connection_breaks(make):
     asked = []
 
     def serve():
@@ -538,7 +538,7 @@ def test_a_question_on_which_the_connection_breaks_is_not_asked_twice(make):
     assert asked == [b"pay", b""]
 
 
-def test_a_server_that_started_again_is_asked_at_once(make):
+def test_unsupported_rpc_is_tried_again_after_the_peer_restarts(make):
     class Knowing(Answering):
         def receive(self, rpc):
             is_ours = isinstance(rpc.request, ReadIndexRequest)
@@ -546,7 +546,7 @@ def test_a_server_that_started_again_is_asked_at_once(make):
 
     server, client = make(Answering()), make()
     peer = peer_of(server)
-    assert client.call(peer, VOTE, 10) == GRANTED  # leaves a connection, which ends with the server
+    assert client.call(peer, VOTE, 10) == GRANTED  # pools a connection that closes with the server
     for _ in range(2):
         client._connect(peer).hung_up_on(wire.call_of(READ_INDEX))
     with pytest.raises(UnsupportedProtocolError):
@@ -560,14 +560,14 @@ def test_a_server_that_started_again_is_asked_at_once(make):
         assert client.call(peer, READ_INDEX, 10).index == 9
 
 
-def test_a_go_server_older_than_pre_votes_does_not_know_them(make, go_server):
+def test_pre_vote_to_an_old_go_server_raises_unsupported_protocol_error(make, go_server):
     peer, asked = go_server
     with pytest.raises(UnsupportedProtocolError, match="does not support this RPC"):
         make().call(peer, RequestPreVoteRequest(HEADER, 7, 3, 2), 10)
     assert asked == [4, 4]
 
 
-def test_a_server_that_has_ended_is_not_taken_for_a_go_server(make):
+def test_stopped_server_is_not_mistaken_for_a_go_server(make):
     server, client = make(Keeping()), make()
     assert isinstance(server._handler, Keeping)
     threading.Thread(
@@ -577,7 +577,7 @@ def test_a_server_that_has_ended_is_not_taken_for_a_go_server(make):
         client.call(peer_of(server), StandingRequest(HEADER), 10)
 
 
-def test_an_answer_that_is_none_closes_the_connection(make):
+def test_malformed_response_raises_transport_error(make):
     for nonsense in (b"\xa0\xc0", b"\xc1", b"HTTP/1.1 400 Bad Request\r\n", b"\xa0\x82"):
         with socket.create_server(("127.0.0.1", 0)) as stranger:
             peer = Server("b", f"127.0.0.1:{stranger.getsockname()[1]}")
@@ -594,17 +594,17 @@ def test_an_answer_that_is_none_closes_the_connection(make):
             thread.join(10)
 
 
-# ── peers that vanish ──
+# ── unresponsive and crashed peers ──
 
 
 @pytest.fixture
 def silent():
-    """The address of somebody who accepts and says nothing."""
+    """A peer that accepts connections and never responds."""
     with socket.create_server(("127.0.0.1", 0)) as sock:
         yield Server("b", f"127.0.0.1:{sock.getsockname()[1]}")
 
 
-def test_a_peer_that_says_nothing_ends_a_pipeline(make, silent):
+def test_pipeline_to_an_unresponsive_peer_times_out(make, silent):
     events = SimpleQueue()
     pipeline = make(timeout=0.2).pipeline(silent, events.put, events.put)
     pipeline.send(append(1))
@@ -613,7 +613,7 @@ def test_a_peer_that_says_nothing_ends_a_pipeline(make, silent):
         pipeline.send(append(2))
 
 
-def test_a_peer_that_takes_no_bytes_ends_a_pipeline_and_a_call(make, silent):
+def test_pipeline_and_call_fail_when_the_peer_stops_reading(make, silent):
     events = SimpleQueue()
     client = make(timeout=0.3)
     pipeline = client.pipeline(silent, events.put, events.put)
@@ -625,7 +625,7 @@ def test_a_peer_that_takes_no_bytes_ends_a_pipeline_and_a_call(make, silent):
         client.call(silent, append(1, 30 << 20), 0.3)
 
 
-def test_a_call_ends_at_its_deadline_though_the_peer_takes_no_bytes(make, silent):
+def test_call_meets_its_deadline_when_the_peer_stops_reading(make, silent):
     client, outcomes = make(timeout=60), SimpleQueue()
 
     def ask():
@@ -639,7 +639,7 @@ def test_a_call_ends_at_its_deadline_though_the_peer_takes_no_bytes(make, silent
     assert "no response within 0.2 s" in str(outcomes.get(timeout=15))
 
 
-def test_an_idle_pipeline_stays(make, silences):
+def test_idle_pipeline_stays_open(make, silences):
     events = SimpleQueue()
     pipeline = make(timeout=60).pipeline(peer_of(make(Answering())), events.put, events.put)
     for number in (1, 2):
@@ -672,7 +672,7 @@ def child(rest):
     )
 
 
-def test_a_peer_that_is_killed_is_noticed_at_once(make):
+def test_killed_peer_is_detected_immediately(make):
     server = child("sys.stdin.read()")
     try:
         peer = Server("b", server.stdout.readline().strip())
@@ -690,7 +690,7 @@ def test_a_peer_that_is_killed_is_noticed_at_once(make):
         server.communicate()
 
 
-def test_a_program_that_ends_without_closing_anything_exits():
+def test_process_exits_without_closing_its_transport():
     program = child(
         "import threading; transport.pipeline(Server('b', transport.local_address), print, print)"
     )
@@ -701,16 +701,16 @@ def test_a_program_that_ends_without_closing_anything_exits():
 # ── snapshots ──
 
 
-def test_a_go_sender_hears_an_early_answer_once_it_has_sent_all(make):
+def test_go_sender_receives_an_early_response_after_sending_everything(make):
     server = make(Refusing())
     with connect(server) as go:
         go.sendall(tcp_requests.encode_install_snapshot(snapshot(3 << 20)) + bytes(3 << 20))
         assert go.recv(1000) == tcp_values.pack("boom 42") + b"\xc0"
-        go.sendall(wire.encode_request(VOTE))  # the connection is in step
+        go.sendall(wire.encode_request(VOTE))  # the stream is still in sync
         assert go.recv(1000) == wire.encode_answer(wire.call_of(VOTE), GRANTED)
 
 
-def test_the_answer_to_a_snapshot_is_gos_and_early_bytes_count(make):
+def test_snapshot_includes_buffered_bytes_and_gets_a_go_format_response(make):
     handler = Answering()
     server = make(handler)
     with connect(server) as go:
@@ -720,7 +720,7 @@ def test_the_answer_to_a_snapshot_is_gos_and_early_bytes_count(make):
     assert handler.read == 11
 
 
-def test_a_snapshot_of_any_size_takes_the_memory_of_a_few_pieces(make):
+def test_large_snapshot_uses_bounded_memory(make):
     class Zeros:
         def read(self, size):
             return bytes(size)
@@ -728,8 +728,8 @@ def test_a_snapshot_of_any_size_takes_the_memory_of_a_few_pieces(make):
     handler = Answering()
     client, server = make(), make(handler)
     size = 256 << 20
-    # What the objects of this process take; what it takes from the system also depends on the
-    # tests before this one, and on when the allocator gives memory back.
+    # Measure Python allocations. The resident set size also depends on earlier tests and on when the
+    # allocator returns memory to the operating system.
     tracemalloc.start()
     try:
         answer = client.install_snapshot(peer_of(server), snapshot(size), Zeros(), 60, lambda: False)
@@ -741,22 +741,22 @@ def test_a_snapshot_of_any_size_takes_the_memory_of_a_few_pieces(make):
     assert peak < 64 << 20
 
 
-def test_a_receiver_may_stall_longer_than_a_call(make):
-    """As while its disk does: the bytes would begin anew each time."""
+def test_snapshot_receiver_may_stall_longer_than_the_call_timeout(make):
+    """A slow disk stalls the receiver, and each timeout would restart the transfer from the first byte."""
 
     class Stalling(Answering):
         def receive_snapshot(self, request, source):
             time.sleep(1.0)
             return super().receive_snapshot(request, source)
 
-    client, server, size = make(timeout=0.2), make(Stalling()), 24 << 20  # more than the system takes at once
+    client, server, size = make(timeout=0.2), make(Stalling()), 24 << 20  # more than the socket buffers hold
     answer = client.install_snapshot(
         peer_of(server), snapshot(size), io.BytesIO(bytes(size)), 5, lambda: False
     )
     assert answer == InstallSnapshotResponse(GRANTED.header, 7, True)
 
 
-def test_a_newer_snapshot_of_the_same_sender_takes_over(make):
+def test_newer_snapshot_from_the_same_sender_replaces_the_older(make):
     outcomes = SimpleQueue()
 
     class Telling(Answering):
@@ -776,7 +776,7 @@ def test_a_newer_snapshot_of_the_same_sender_takes_over(make):
         assert "replaced by a newer stream" in str(outcomes.get(timeout=10))
 
 
-def test_a_sender_that_falls_silent_is_given_up(make, monkeypatch):
+def test_stalled_snapshot_sender_times_out(make, monkeypatch):
     monkeypatch.setattr(tcp_server, "PATIENCE_SECONDS", 0.2)
     server = make(Answering())
     with connect(server) as go:
@@ -790,11 +790,11 @@ def test_a_sender_that_falls_silent_is_given_up(make, monkeypatch):
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory):
-    """Makes certificates, each call with an authority of its own."""
+    """A function that creates certificates, with a new CA for each call."""
     return lambda name: make_tls(tmp_path_factory.mktemp(name), name)
 
 
-def test_it_keeps_every_promise_over_tls(authority):
+def test_transport_contract_holds_over_tls(authority):
     tls = authority("promises")
     check_transport(lambda: (TcpTransport("127.0.0.1:0", tls=tls), TcpTransport("127.0.0.1:0", tls=tls)))
 
@@ -820,7 +820,7 @@ def test_mutual_tls(make, authority, caplog):
     eventually(lambda: len(server._inbound) <= 2)
 
 
-def test_a_certificate_must_be_for_the_host_that_is_called(make, authority):
+def test_certificate_must_match_the_peers_host(make, authority):
     ours = authority("ours")
     server, client = make(Answering(), tls=ours), make(tls=ours)
     port = server.local_address.rpartition(":")[2]
@@ -833,7 +833,7 @@ def test_a_certificate_must_be_for_the_host_that_is_called(make, authority):
             client.call(Server("b", address), VOTE, 10)
 
 
-def test_what_is_sent_is_not_readable(make, authority):
+def test_tls_traffic_is_encrypted(make, authority):
     ours = authority("ours")
     relayed = SimpleQueue()
     server, client = make(Answering(), tls=ours), make(tls=ours)
@@ -869,7 +869,7 @@ def test_what_is_sent_is_not_readable(make, authority):
 @pytest.mark.parametrize(
     "garbage", [b"\x00" * 50, b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\xff\xff" + bytes(70_000)]
 )
-def test_what_is_no_tls_is_refused_with_a_line_in_the_log(make, authority, caplog, garbage):
+def test_non_tls_connection_is_rejected_and_logged(make, authority, caplog, garbage):
     ours = authority("ours")
     server = make(Answering(), tls=ours, timeout=1.0)
     with connect(server) as stranger:
@@ -880,7 +880,7 @@ def test_what_is_no_tls_is_refused_with_a_line_in_the_log(make, authority, caplo
     assert "rejected a connection from=" in caplog.text
 
 
-def test_tls_material_that_cannot_work_is_refused(authority):
+def test_invalid_tls_material_is_rejected(authority):
     ours, foreign = authority("mine"), authority("yours")
     for tls in (
         Tls(ours.certificate, foreign.private_key, ours.ca),
@@ -892,8 +892,8 @@ def test_tls_material_that_cannot_work_is_refused(authority):
 
 
 @pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])
-def test_files_with_certificates_may_hold_other_text(tmp_path, make):
-    """As bundles have it, which name each authority in its own language."""
+def test_certificate_files_may_contain_other_text(tmp_path, make):
+    """CA bundles often name each authority in a comment, in its own language."""
     tls = make_tls(tmp_path, "Zürich")
     note = "# Zürich — Autorität Nº 1\r\n".encode()
     tls = Tls(note + tls.certificate + note, note + tls.private_key, note + tls.ca + note + tls.ca + note)

@@ -1,4 +1,4 @@
-"""Servers come and go, under new addresses: what was open to the old ones does not pile up."""
+"""Tests that connections to former peers do not accumulate as servers are replaced."""
 
 from contextlib import closing
 from queue import SimpleQueue
@@ -11,7 +11,7 @@ from tests.integration.transport.test_grpc_transport import GRANTED, VOTE, Answe
 
 
 @pytest.mark.parametrize("kind", [GrpcTransport, TcpTransport])
-def test_connections_that_nobody_uses_go_once_there_is_another_peer(kind, monkeypatch):
+def test_unused_connections_are_closed_when_a_new_peer_is_contacted(kind, monkeypatch):
     monkeypatch.setattr(network, "UNUSED_SECONDS", 0.0)
     answers = SimpleQueue()
     with (
@@ -29,4 +29,4 @@ def test_connections_that_nobody_uses_go_once_there_is_another_peer(kind, monkey
         assert set(client._peers) == {streaming.address, new.address}
         pipeline.send(append(1))
         assert answers.get(timeout=20).success
-        assert client.call(gone, VOTE, 20) == GRANTED  # it is back
+        assert client.call(gone, VOTE, 20) == GRANTED  # reconnects on demand
