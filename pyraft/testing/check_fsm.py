@@ -1,9 +1,10 @@
-"""Does a state machine keep its promises?  For whoever writes one; needs no test framework.
+"""A conformance suite for state machines. It does not require a test framework.
 
     def test_my_fsm():
         check_fsm(MyFSM, [b"first command", b"second", ...])
 
-Each promise is a function whose docstring says what it is, why Raft needs it, and what to do: one list, so one file.
+Each contract is a function whose docstring states the requirement, why Raft needs it, and how to meet it.
+Failure messages quote that docstring.
 """
 
 from __future__ import annotations
@@ -33,26 +34,28 @@ from .conformance.fsm import (
     other_clock_and_chance,
 )
 
-_CUTS = 12  # most places at which the commands are cut in two, however many there are
+_CUTS = 12  # maximum number of points in the command sequence at which to take a snapshot
 
 
 def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
-    """Raise AssertionError, naming the broken promise and its reason, unless the FSM keeps them all.
+    """Check that a state machine is deterministic and that its snapshots and restores are correct.
 
-    Snapshots are compared byte by byte: equal states must give equal bytes, which is also how
-    the simulator, and you, can tell whether two servers agree.
+    Snapshots are compared byte for byte, so equal states must produce equal snapshots. The simulator uses the
+    same comparison to check that two servers agree.
 
-    A factory that can be imported by its name (a class or function at the top of a module
-    other than the program itself) is also tried in processes with another hash seed, clock and
-    time zone; only there the order of sets of texts and ``datetime.now()`` differ for certain.
+    If the factory is importable (a top-level class or function in a module other than ``__main__``), it is
+    also run in subprocesses with a different hash seed, clock and time zone. Only those runs reliably detect
+    a dependence on ``datetime.now()`` or on the iteration order of a set of strings.
 
     Args:
-        factory: makes a state machine, each time a new one without any state; often its class.
-        commands: that together use everything it can do, including what it refuses.  A ``Log`` stands
-            for its data and extensions.  Their indexes are 3 and up, with a gap after each seventh.
+        factory: A callable that returns a new, empty state machine on each call, typically its class.
+        commands: Commands that together exercise every operation, including ones that are rejected. For a
+            ``Log``, only its data and extensions are used. Indexes start at 3, with a gap after every seventh
+            command.
 
     Raises:
-        ConfigError: the arguments are none with which anything could be found.
+        AssertionError: The state machine violates a contract. The message names and explains the contract.
+        ConfigError: ``factory`` or ``commands`` is invalid.
     """
     checked = _checked_commands(commands)
     _check_factory(factory)
@@ -61,19 +64,24 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
             promise(_Bench(factory, checked))
 
 
-# ── arguments ──
+# Argument validation
 
 
 def _checked_commands(commands: Any) -> list[bytes | Log]:
     if isinstance(commands, bytes | bytearray | str) or not isinstance(commands, Iterable):
-        raise ConfigError(f"commands={short(repr(commands))} is not a list of commands: use [b'...', b'...']")
+        raise ConfigError(
+            f"commands must be a list of commands such as [b'...', b'...'], got {short(repr(commands))}"
+        )
     listed = list(commands)
     if not listed:
-        raise ConfigError("commands is empty: give commands that use everything the state machine can do")
+        raise ConfigError(
+            "commands is empty; pass commands that exercise every operation of the state machine"
+        )
     for number, command in enumerate(listed):
         if not isinstance(command, bytes | Log):
             raise ConfigError(
-                f"commands[{number}]={short(repr(command))} is not bytes: encode it as for apply()"
+                f"commands[{number}] must be bytes or a Log, got {short(repr(command))}; encode it as for "
+                "apply()"
             )
     return listed
 
@@ -81,76 +89,83 @@ def _checked_commands(commands: Any) -> list[bytes | Log]:
 def _check_factory(factory: Any) -> None:
     if isinstance(factory, FSM):
         raise ConfigError(
-            f"factory={factory!r} is a state machine: pass its class, or a function that makes one"
+            "factory must be a class or a function that creates a state machine, got the instance "
+            f"{factory!r}"
         )
     if not callable(factory):
-        raise ConfigError(f"factory={factory!r} is not callable: pass a class, or a function that makes one")
+        raise ConfigError(
+            f"factory={factory!r} is not callable; pass a class or a function that creates a state machine"
+        )
     try:
         first, second = factory(), factory()
     except Exception as error:
         raise ConfigError(
-            f"factory={factory!r} cannot be built: {error!r}; it must be callable without arguments"
+            f"factory={factory!r} raised {error!r}; it must be callable without arguments"
         ) from error
     for made in (first, second):
         if not isinstance(made, FSM):
             raise ConfigError(
-                f"factory={factory!r} made {made!r}, which is not an instance of a subclass of pyraft.FSM"
+                f"factory={factory!r} returned {made!r}, which is not an instance of pyraft.FSM"
             )
     if first is second:
         raise ConfigError(
-            f"factory={factory!r} returned the same object twice: it must make a new one each time"
+            f"factory={factory!r} returned the same object twice; it must create a new one on each call"
         )
 
 
-# ── how a state machine is driven ──
+# Fixture
 
 
 class _Bench:
-    """A factory, the log, and what one state machine that was fed command by command did with it."""
+    """The factory and commands under test, with helpers to run them and compare the outcomes."""
 
     def __init__(self, factory: FsmFactory, commands: list[bytes | Log]) -> None:
         self.factory = factory
         self.commands = commands
 
     def make(self) -> FSM:
-        """A new one, made on another thread than the one that calls it, as a program does."""
+        """Create a state machine on another thread. A real server also applies commands on a different
+        thread.
+        """
         return cast(FSM, _on_another_thread(self.factory))
 
     def logs(self) -> list[Log]:
-        """The log, in fresh objects."""
+        """Return the commands as new ``Log`` objects."""
         return _logs_of(self.commands)
 
     def fed(self, count: int | None = None) -> FSM:
-        """One that was given the first ``count`` commands."""
+        """Return a new state machine that has applied the first ``count`` commands, or all of them by
+        default.
+        """
         fsm = self.make()
         _feed(fsm, self.logs()[:count])
         return fsm
 
     def expected(self) -> tuple[list[str], bytes]:
-        """Outcomes and the snapshot at the end."""
+        """Apply all commands to a new state machine, and return the outcomes and the final snapshot."""
         fsm = self.make()
         return _feed(fsm, self.logs()), _persisted(fsm.snapshot())
 
     def cuts(self, most: int = _CUTS) -> list[int]:
-        """Numbers of commands, the first and last possible ones among them."""
+        """Return up to ``limit`` evenly spaced command counts, including zero and the total."""
         count = len(self.commands)
         return sorted({round(step * count / (most - 1)) for step in range(most)})
 
     def compare(self, found: Sequence[str], wanted: Sequence[str], start: int, where: str) -> None:
-        """Outcomes of the commands from number ``start`` on."""
+        """Check that two lists of outcomes are equal. Both start at command number ``start``."""
         for number, (one, other) in enumerate(zip(found, wanted, strict=True), start):
             if one != other:
                 command = short(repr(self.commands[number]))
                 raise _Broken(
-                    f"{where}, command {number} {command} {short(one)}; otherwise it {short(other)}"
+                    f"{where}, command {number} ({command}) {short(one)}, but originally it {short(other)}"
                 )
 
 
-# ── snapshots ──
+# Snapshot helpers
 
 
 class _Pipe(io.RawIOBase):
-    """Can only be read, once, from the beginning to the end; a raw read returns little."""
+    """A non-seekable stream whose raw reads return at most ``chunk_size`` bytes."""
 
     def __init__(self, data: bytes, at_once: int) -> None:
         super().__init__()
@@ -169,84 +184,88 @@ class _Pipe(io.RawIOBase):
 
 
 def _restore(fsm: FSM, data: bytes) -> FSM:
-    """Restored from a reader that gives all it is asked for and cannot seek."""
+    """Restore ``fsm`` from a buffered, non-seekable reader and return it."""
     fsm.restore(cast(BinaryIO, io.BufferedReader(_Pipe(data, 1000))))
     return fsm
 
 
 def _differ(found: bytes, wanted: bytes) -> str:
-    """Where two snapshots differ, around the first byte that does."""
+    """Describe the first difference between two snapshots, with the surrounding bytes."""
     place = next(
         (i for i, (a, b) in enumerate(zip(found, wanted, strict=False)) if a != b),
         min(len(found), len(wanted)),
     )
     start = max(place - 20, 0)
     return (
-        f"their snapshots differ from byte {place} on: {found[start : place + 40]!r} "
-        f"and {wanted[start : place + 40]!r}"
+        f"the snapshots differ at byte {place}: got {found[start : place + 40]!r}, expected "
+        f"{wanted[start : place + 40]!r}"
     )
 
 
-# ── the promises ──
+# Contracts
 
 
 def a_command_stops_no_server(bench: _Bench) -> None:
-    """A command is answered, or refused by an exception that is_fatal() does not call this server's own.
+    """Every command returns a result or raises an exception for which is_fatal() returns False.
 
-    What stops one server stops all: each applies the same command, and again after a restart.
-    Refuse bad commands by raising, say, ValueError; return one result for each of a batch.  If all
-    are refused, nothing can be found: give others, or mend what binds it to the thread that made it.
+    A command that stops one server stops them all, because each applies it, and does so again after a
+    restart. Reject invalid commands by raising an exception such as ValueError, and return one result per
+    command from apply_batch(). If every command is rejected, nothing can be checked: pass valid commands, and
+    make sure that the state machine is not tied to the thread that created it.
     """
     outcomes = _feed(bench.make(), bench.logs())
     if all(outcome.startswith("raised ") for outcome in outcomes):
-        raise _Broken(f"it refused every command: the first {short(outcomes[0])}")
+        raise _Broken(f"every command was rejected; the first {short(outcomes[0])}")
 
 
 def a_snapshot_is_bytes_or_written_to_its_sink(bench: _Bench) -> None:
-    """snapshot() returns bytes, or an FSMSnapshot whose persist() writes bytes to its sink, or raises.
+    """snapshot() returns bytes, or an FSMSnapshot whose persist() either writes bytes to its sink or raises.
 
-    persist() runs on another thread, and the sink may be a file, a stream, or memory: use its
-    write() and close() only.  What was cancelled, or never written, restores nobody.
+    persist() runs on another thread, and the sink may be a file, a stream or memory, so use only its write()
+    and close() methods. A snapshot that was canceled or never written cannot be restored.
     """
     for cut in (0, len(bench.commands)):
         _persisted(bench.fed(cut).snapshot())
 
 
 def entries_are_left_as_they_are(bench: _Bench) -> None:
-    """apply() changes no attribute of the Log that it is given.
+    """apply() does not modify the Log that it receives.
 
-    Other threads share the object: one may be sending it to a follower, or writing it to disk.
-    Copy what you need.
+    The object is shared with other threads, which may be sending it to a follower or writing it to disk. Copy
+    any data that you need to change.
     """
     given, as_given = bench.logs(), bench.logs()
     _feed(bench.make(), given)
     for number, (log, before) in enumerate(zip(given, as_given, strict=True)):
         if log != before or log.encoded != before.encoded:
-            raise _Broken(f"after command {number} its entry is {log!r} data={short(repr(log.data))}")
+            raise _Broken(
+                f"after command {number}, its entry changed to {log!r} data={short(repr(log.data))}"
+            )
 
 
 def equal_logs_give_equal_states(bench: _Bench) -> None:
-    """The same commands give the same answers and the same state on every server.
+    """The same commands produce the same results and the same state on every server.
 
-    That is the whole idea of a replicated state machine (Raft paper, §2), and nothing repairs a
-    server whose state differs.  No clock, no random numbers, no order of a set, no attribute of
-    the class or module: take such things from the command, into which whoever proposes it puts them.
+    A replicated state machine depends on this (Raft paper, §2), and Raft never repairs a server whose state
+    has diverged. Do not use clocks, random numbers, set iteration order, or mutable class or module
+    attributes. Have the proposer put such values into the command instead.
     """
     outcomes, snapshot = bench.expected()
-    for again in ("a second one", "a third one"):
+    for again in ("a second instance", "a third instance"):
         fsm = bench.make()
         with other_clock_and_chance(_modules_of(fsm)):
             found = _feed(fsm, bench.logs())
-        bench.compare(found, outcomes, 0, f"in {again}, with another clock and other random numbers")
+        bench.compare(found, outcomes, 0, f"in {again} with a different clock and random seed")
         state = _persisted(fsm.snapshot())
         if state != snapshot:
             raise _Broken(
-                f"{again}, with another clock and other random numbers, ends otherwise: {_differ(state, snapshot)}"
+                f"{again} with a different clock and random seed ended in a different state: "
+                f"{_differ(state, snapshot)}"
             )
 
 
 def _modules_of(fsm: FSM) -> list[ModuleType]:
-    """Where the classes of a state machine were written."""
+    """Return the user modules that define the state machine's class and its base classes."""
     names = dict.fromkeys(kind.__module__ for kind in type(fsm).__mro__)
     return [
         sys.modules[name]
@@ -256,10 +275,10 @@ def _modules_of(fsm: FSM) -> list[ModuleType]:
 
 
 def an_answer_stays_as_it_is(bench: _Bench) -> None:
-    """What apply() returned does not change with later commands.
+    """A result returned by apply() does not change when later commands are applied.
 
-    The caller reads it on another thread while the next commands are applied.  Return a copy of
-    what belongs to the state.
+    The caller reads the result on another thread while the state machine continues. Return a copy of any
+    mutable part of the state.
     """
     fsm = bench.make()
     answers: list[tuple[str, Any]] = []
@@ -267,13 +286,13 @@ def an_answer_stays_as_it_is(bench: _Bench) -> None:
     for log in bench.logs():
         answers.append(_apply(fsm, log))
         texts.append(_outcome(*answers[-1]))
-    bench.compare([_outcome(*answer) for answer in answers], texts, 0, "once all commands were applied")
+    bench.compare([_outcome(*answer) for answer in answers], texts, 0, "after all commands were applied")
 
 
 def batches_make_no_difference(bench: _Bench) -> None:
-    """apply_batch() does what the same commands do one by one, however they are divided.
+    """apply_batch() has the same effect as applying the commands one at a time, for any batch size.
 
-    Each server gets them in other batches: what happens to be committed together there.
+    Batches differ between servers, because they depend on which entries each server sees committed together.
     """
     if not isinstance(bench.make(), BatchingFSM):
         return
@@ -288,13 +307,17 @@ def batches_make_no_difference(bench: _Bench) -> None:
         bench.compare(found, outcomes, 0, f"in batches of {size}")
         state = _persisted(fsm.snapshot())
         if state != snapshot:
-            raise _Broken(f"batches of {size} end otherwise than single commands: {_differ(state, snapshot)}")
+            raise _Broken(
+                f"batches of {size} ended in a different state than single commands: "
+                f"{_differ(state, snapshot)}"
+            )
 
 
 def a_snapshot_disturbs_nothing(bench: _Bench) -> None:
-    """Taking a snapshot, and persisting or only releasing it, changes neither state nor answers.
+    """Taking, persisting or releasing a snapshot changes neither the state nor later results.
 
-    Each server takes its snapshots at other times, or none; release() is called in every case.
+    Servers take snapshots at different times, or not at all. release() is always called, even if the snapshot
+    was not persisted.
     """
     outcomes, snapshot = bench.expected()
     fsm = bench.make()
@@ -311,16 +334,17 @@ def a_snapshot_disturbs_nothing(bench: _Bench) -> None:
         state = _persisted(fsm.snapshot())
         if state != snapshot:
             raise _Broken(
-                f"after many snapshots the {when} one at the end is another: {_differ(state, snapshot)}"
+                f"after many snapshots, the {when} snapshot of the final state is wrong: "
+                f"{_differ(state, snapshot)}"
             )
 
 
 def a_snapshot_is_of_the_moment_it_was_taken(bench: _Bench) -> None:
-    """What an FSMSnapshot persists is the state when snapshot() was called, without any later command.
+    """An FSMSnapshot persists the state as of the snapshot() call, without the effects of later commands.
 
-    persist() runs on a thread of its own while commands go on.  The snapshot is labelled with
-    the last index before it, and a server restored from it applies the later commands again
-    (hashicorp/raft, FSM.Snapshot).  Copy the state, or share only what is never changed in place.
+    persist() runs on its own thread while commands continue to be applied. The snapshot is labeled with the
+    last index applied before it, so a server restored from it applies the later commands again
+    (hashicorp/raft, FSM.Snapshot). Copy the state, or share only data that is never modified in place.
     """
     for cut in bench.cuts():
         wanted = _persisted(bench.fed(cut).snapshot())
@@ -330,37 +354,38 @@ def a_snapshot_is_of_the_moment_it_was_taken(bench: _Bench) -> None:
         found = _persisted(captured)
         if found != wanted:
             raise _Broken(
-                f"a snapshot taken after {cut} commands, and persisted after {len(bench.commands)}, is not what it "
-                f"was: {_differ(found, wanted)}"
+                f"a snapshot taken after {cut} commands had changed when it was persisted after "
+                f"{len(bench.commands)}: {_differ(found, wanted)}"
             )
 
 
 def restored_is_as_good_as_replayed(bench: _Bench) -> None:
-    """A state machine restored from a snapshot has the state, and goes on, as one that applied the commands.
+    """A state machine restored from a snapshot has the same state and behavior as one that applied the
+    commands.
 
-    A follower that was away gets a snapshot and the commands after it (Raft paper, §7).  What
-    the snapshot forgets, that server forgets.  Put every attribute that apply() uses into it.
+    A lagging follower receives a snapshot and the commands after it (Raft paper, §7), so it loses any state
+    that the snapshot omits. Include every attribute that apply() uses.
     """
     outcomes, snapshot = bench.expected()
     for cut in bench.cuts():
         taken = _persisted(bench.fed(cut).snapshot())
-        _expect_same(bench, _restore(bench.make(), taken), cut, (outcomes, snapshot), "a new one", taken)
+        _expect_same(bench, _restore(bench.make(), taken), cut, (outcomes, snapshot), "a new instance", taken)
 
 
 def restore_replaces_everything(bench: _Bench) -> None:
-    """restore() leaves nothing of the state that was there before.
+    """restore() discards all previous state.
 
-    A follower that fell behind is restored while it holds an older state (hashicorp/raft,
-    FSM.Restore: "must discard any previous state").  Assign every attribute, don't update.
+    A lagging follower is restored while it holds an older state (hashicorp/raft, FSM.Restore: "must discard
+    any previous state"). Assign every attribute instead of updating it.
     """
     outcomes, snapshot = bench.expected()
     count = len(bench.commands)
     for cut in bench.cuts(5):
         taken = _persisted(bench.fed(cut).snapshot())
-        used = [("one that applied every command", bench.fed())]
+        used = [("an instance that applied every command", bench.fed())]
         other = bench.make()
         _feed(other, _logs_of(bench.commands[::-1]))
-        used.append((f"one that applied the {count} commands backwards", other))
+        used.append((f"an instance that applied the {count} commands in reverse", other))
         for who, fsm in used:
             _expect_same(bench, _restore(fsm, taken), cut, (outcomes, snapshot), who, taken)
 
@@ -368,22 +393,22 @@ def restore_replaces_everything(bench: _Bench) -> None:
 def _expect_same(
     bench: _Bench, restored: FSM, cut: int, wanted: tuple[list[str], bytes], who: str, taken: bytes
 ) -> None:
-    """``restored`` has the state after ``cut`` commands and goes on from there as ``wanted``."""
-    where = f"{who}, restored from a snapshot after {cut} commands"
+    """Check that ``restored`` has the state after ``cut`` commands and then produces the ``wanted`` outcomes."""
+    where = f"{who} and was restored from a snapshot after {cut} commands"
     state = _persisted(restored.snapshot())
     if state != taken:
-        raise _Broken(f"{where}, has another state: {_differ(state, taken)}")
+        raise _Broken(f"{where} has a different state: {_differ(state, taken)}")
     bench.compare(_feed(restored, bench.logs()[cut:]), wanted[0][cut:], cut, f"in {where}")
     state = _persisted(restored.snapshot())
     if state != wanted[1]:
-        raise _Broken(f"{where}, ends otherwise: {_differ(state, wanted[1])}")
+        raise _Broken(f"{where} ended in a different state: {_differ(state, wanted[1])}")
 
 
 def restore_reads_to_the_end(bench: _Bench) -> None:
-    """restore() takes all that its source has, or raises; it never goes on with a part.
+    """restore() reads its entire source or raises. It never succeeds with partial data.
 
-    The source is read once from the beginning: it cannot seek.  Some readers return less than
-    they are asked for, so read() without a number, or in a loop until it returns b"".
+    The source is not seekable and can be read only once. Some readers return fewer bytes than requested, so
+    call read() without a size, or in a loop until it returns b"".
     """
     taken = _persisted(bench.fed().snapshot())
     for at_once in (1, 7):
@@ -395,26 +420,27 @@ def restore_reads_to_the_end(bench: _Bench) -> None:
         state = _persisted(fsm.snapshot())
         if state != taken:
             raise _Broken(
-                f"from a source that gives {at_once} bytes at once it restored a part: {_differ(state, taken)}"
+                f"restore() loaded a partial state from a source that returns {at_once} bytes per read: "
+                f"{_differ(state, taken)}"
             )
 
 
 def every_process_agrees(bench: _Bench) -> None:
-    """Another process, with another hash seed, clock and time zone, answers the same and ends the same.
+    """A process with a different hash seed, clock and time zone produces the same results and final state.
 
-    Servers are processes of their own.  Sort what comes out of a set before its order matters,
-    in snapshots, too; compute with the times in the commands, in UTC.
+    Each server is a separate process. Sort the items of a set wherever their order matters, including in
+    snapshots. Take timestamps from the commands, and compute with them in UTC.
     """
     outcomes, snapshot = bench.expected()
     for hash_seed in (1, 2):
-        where = f"in a process with PYTHONHASHSEED={hash_seed} and another clock and time zone"
+        where = f"in a process with PYTHONHASHSEED={hash_seed} and a different clock and time zone"
         try:
             found, state = live_elsewhere(bench.factory, [*map(_parts, bench.commands)], hash_seed)
         except NotReachable:
             return
         bench.compare(found, outcomes, 0, where)
         if state != snapshot:
-            raise _Broken(f"{where}, it ends otherwise: {_differ(state, snapshot)}")
+            raise _Broken(f"{where}, the final state differs: {_differ(state, snapshot)}")
 
 
 PROMISES: tuple[Callable[[_Bench], None], ...] = (

@@ -1,7 +1,7 @@
-"""Does a log store keep its promises?  For whoever writes another one; needs no test framework.
+"""A conformance suite for log stores. It does not require a test framework.
 
-Each promise is a function whose docstring says what it is and why Raft needs it.  The source of
-a promise is the Raft paper, or what hashicorp/raft asks of its stores (log.go, LogStore).
+Each contract is a function whose docstring states the requirement and why Raft needs it. The requirements
+come from the Raft paper and from hashicorp/raft's LogStore interface (log.go).
 """
 
 from __future__ import annotations
@@ -41,19 +41,20 @@ from .conformance.log_store import (
 def check_log_store(
     open_store: Callable[[Path], LogStore], directory: str | Path, durable: bool = True
 ) -> None:
-    """Raise AssertionError, naming the broken promise and its reason, unless the store keeps them all.
+    """Check that a log store satisfies every contract of the ``LogStore`` interface.
 
-    A store that is a StableStore, too, is checked as one as well.  Optional methods
-    (is_monotonic, configuration_indexes) are checked if the store has them.
+    If the store is also a ``StableStore``, that interface is checked too. The optional methods
+    ``is_monotonic`` and ``configuration_indexes`` are checked if the store implements them.
 
     Args:
-        open_store: opens the store in a directory, which is empty the first time; called again
-            for the same one after close().
-        directory: an existing directory that the checks may fill; each promise gets one in it.
-        durable: False for a store that keeps nothing when it is closed; then nothing is reopened.
+        open_store: A callable that opens the store in the given directory. The directory is empty on the
+            first call, and is passed again after ``close()`` to reopen the store.
+        directory: An existing directory in which each contract creates a subdirectory.
+        durable: Whether the store keeps its data after it is closed. If False, it is never reopened.
 
     Raises:
-        ConfigError: the arguments are none with which anything could be found.
+        AssertionError: The store violates a contract. The message names and explains the contract.
+        ConfigError: ``open_store`` or ``directory`` is invalid.
     """
     _check_arguments(open_store, directory)
     for promise in PROMISES:
@@ -65,7 +66,7 @@ def check_log_store(
                 promise(bench)
                 bench.close()
             except Exception:
-                with suppress(Exception):  # the first thing that is wrong is the one to tell
+                with suppress(Exception):  # report the first failure, not a later one from close()
                     bench.close()
                 raise
 
@@ -73,34 +74,34 @@ def check_log_store(
 def _check_arguments(open_store: Any, directory: Any) -> None:
     if not callable(open_store):
         raise ConfigError(
-            f"open_store={open_store!r} is not callable: pass a function that opens a directory"
+            f"open_store={open_store!r} is not callable; pass a function that opens a store in a directory"
         )
     if not isinstance(directory, str | Path):
-        raise ConfigError(f"directory={directory!r} is not a path: give an empty directory")
+        raise ConfigError(f"directory must be the path of an empty directory, got {directory!r}")
     if not Path(directory).is_dir():
-        raise ConfigError(f"directory={str(directory)!r} is no directory: make it first")
+        raise ConfigError(f"directory={str(directory)!r} is not a directory; create it first")
     for promise in PROMISES:
         if (Path(directory) / promise.__name__).exists():
             raise ConfigError(
-                f"{promise.__name__} in {str(directory)!r} is there already: give an empty directory"
+                f"{promise.__name__} already exists in {str(directory)!r}; pass an empty directory"
             )
     with TemporaryDirectory() as home:
         try:
             store = open_store(Path(home))
         except Exception as error:
-            raise ConfigError(f"open_store={open_store!r} cannot open a store: {error!r}") from error
+            raise ConfigError(f"open_store={open_store!r} failed to open a store: {error!r}") from error
         if not isinstance(store, LogStore):
             raise ConfigError(
-                f"open_store={open_store!r} opened {store!r}, which is not an instance of a subclass of LogStore"
+                f"open_store={open_store!r} returned {store!r}, which is not an instance of LogStore"
             )
         store.close()
 
 
-# Promises of a LogStore
+# LogStore contracts
 
 
 def a_new_store_is_empty(bench: _Bench) -> None:
-    """A new store has first and last index 0 and no entries.
+    """A new store has no entries, and its first and last index are 0.
 
     A server that finds entries starts from them instead of being bootstrapped.
     """
@@ -109,10 +110,10 @@ def a_new_store_is_empty(bench: _Bench) -> None:
 
 
 def every_field_comes_back(bench: _Bench) -> None:
-    """An entry is read as it was stored: index, term, type, data, extensions, appended_at.
+    """An entry is read back with the same index, term, type, data, extensions and appended_at.
 
-    Followers get what the leader reads from its store; a field lost there is lost for everybody.
-    Data is bytes and a type a LogType: state machines, and pyraft, take them for that.
+    The leader replicates what it reads from its store, so a field lost there is lost on every server. The
+    data must be bytes and the type a LogType, because pyraft and state machines rely on those types.
     """
     stored = [
         Log(1, 1, LogType.CONFIGURATION, b"\x00\xff" * 9, b"ext\x00", 1_700_000_000_123_456_789),
@@ -122,14 +123,14 @@ def every_field_comes_back(bench: _Bench) -> None:
     ]
     bench.store.store_logs(stored[:3])
     bench.store.store_log(stored[3])
-    bench.holds(stored, "storing four entries with all their fields")
+    bench.holds(stored, "storing four entries with all fields set")
 
 
 def what_was_stored_survives_reopening(bench: _Bench) -> None:
-    """When a write returns, its effect survives the end of the process.
+    """A completed write is still present after the store is closed and reopened.
 
-    An acknowledged entry counts towards a majority (Raft paper, Figure 2: persistent state,
-    "updated on stable storage before responding to RPCs").
+    An acknowledged entry counts toward a quorum (Raft paper, Figure 2: persistent state, "updated on stable
+    storage before responding to RPCs").
     """
     for index in (1, 2, 3):
         bench.store.store_log(log(index))
@@ -140,10 +141,10 @@ def what_was_stored_survives_reopening(bench: _Bench) -> None:
 
 
 def what_was_stored_survives_a_kill(bench: _Bench) -> None:
-    """When a write returns, its effect survives the death of the process: nothing waits for close().
+    """A completed write survives the process being killed. Durability must not depend on close().
 
-    Nobody closes the store of a server that is killed (Raft paper, Figure 2: persistent state).
-    Tried in a process of its own, if open_store can be imported by its name.
+    A killed server never closes its store (Raft paper, Figure 2: persistent state). This contract is checked
+    in a subprocess, and only if open_store is importable.
     """
     if not bench.durable:
         return
@@ -155,13 +156,13 @@ def what_was_stored_survives_a_kill(bench: _Bench) -> None:
         return
     bench.close()
     bench.home, bench.store = home, bench.open_store(home)
-    bench.holds([*logs(2, 19), *logs(20, 29, term=3)], "a kill right after four writes")
+    bench.holds([*logs(2, 19), *logs(20, 29, term=3)], "killing the process right after its writes")
     if is_stable:
-        _expect(bench.store.get(b"vote"), b"n1", "get() of a value set right before a kill")
+        _expect(bench.store.get(b"vote"), b"n1", "get() of a value set right before the process was killed")
 
 
 def _write_and_die(load: Callable[[], Any], home: str) -> bool:
-    """In the other process, which ends without closing the store."""
+    """Write to the store in the subprocess, which then exits without closing it."""
     store = load()(Path(home))
     store.store_logs(logs(1, 40))
     store.delete_range(1, 1)
@@ -177,24 +178,24 @@ _kept_open: list[Any] = []
 
 
 def what_is_given_is_the_callers_again(bench: _Bench) -> None:
-    """When a write returns, the caller may reuse the list that it gave; what a read returns is the caller's, too.
+    """The caller may modify the list that it passed to a completed write, and any list that a read returned.
 
-    pyraft collects the next batch in the same list; a store that still reads it, or hands out its
-    own, changes entries that count towards a majority.
+    pyraft reuses the list for the next batch. If a store keeps that list or returns an internal one, entries
+    that count toward a quorum can change.
     """
     for write, batch in ((bench.store.store_logs, logs(1, 9)), (bench.store.replace_suffix, logs(8, 12, 2))):
         write(batch)
         batch.clear()
     found = bench.store.get_logs(1, 12, NO_LIMIT)
     found.clear()
-    bench.holds([*logs(1, 7), *logs(8, 12, term=2)], "clearing the lists that were given and returned")
+    bench.holds([*logs(1, 7), *logs(8, 12, term=2)], "clearing the lists that were passed in and returned")
 
 
 def indexes_sort_as_numbers(bench: _Bench) -> None:
-    """The log is ordered by index as a number, whatever its size.
+    """Entries are ordered numerically by index, for indexes of any size.
 
-    Keys that sort as text or least significant byte first put entry 256 before entry 2, and
-    last_index() then makes a server append over what it has acknowledged.
+    Keys that sort as text or as little-endian bytes are out of order (for example, 256 before 2).
+    last_index() is then wrong, and the server overwrites entries that it has acknowledged.
     """
     for first in (1, 250, 65530, 2**32 - 5):
         bench.store.store_logs(logs(first, first + 12))
@@ -203,9 +204,9 @@ def indexes_sort_as_numbers(bench: _Bench) -> None:
 
 
 def a_log_may_begin_anywhere(bench: _Bench) -> None:
-    """An empty log takes any index as its first, also after entries were deleted.
+    """An empty log accepts any first index, including after all its entries were deleted.
 
-    After a snapshot was installed the log goes on behind it (Raft paper, §7).
+    After a snapshot is installed, the log continues from the snapshot's last index (Raft paper, §7).
     """
     bench.store.store_logs(logs(1000, 1003))
     bench.holds(logs(1000, 1003), "storing 1000 to 1003 in a new store")
@@ -216,10 +217,10 @@ def a_log_may_begin_anywhere(bench: _Bench) -> None:
 
 
 def a_missing_entry_is_log_not_found(bench: _Bench) -> None:
-    """Reading an entry that is not there raises LogNotFoundError, with its index.
+    """Reading a missing entry raises LogNotFoundError with the entry's index.
 
-    The Replicator takes it for "send a snapshot instead" and everything else for a failed disk
-    (hashicorp/raft: ErrLogNotFound, by identity).
+    The replicator responds to this error by sending a snapshot, and treats any other error as a disk failure
+    (hashicorp/raft compares ErrLogNotFound by identity).
     """
     bench.store.store_logs(logs(5, 8))
     _expect_missing(bench.store, [0, 1, 4, 9, 2**40])
@@ -230,64 +231,68 @@ def a_missing_entry_is_log_not_found(bench: _Bench) -> None:
             found = bench.store.get_logs(first, last, NO_LIMIT)
         except LogNotFoundError:
             continue
-        raise _Broken(f"get_logs({first}, {last}) of a log of 7 and 8 returned {found}")
+        raise _Broken(
+            f"get_logs({first}, {last}) on a log with entries 7 and 8 returned {found} instead of raising "
+            "LogNotFoundError"
+        )
 
 
 def storing_replaces_entries_of_the_same_index(bench: _Bench) -> None:
-    """store_logs() replaces the entries that have the same indexes, and no others.
+    """store_logs() overwrites entries with the same indexes and leaves all others unchanged.
 
-    A follower's conflicting entry is the leader's afterwards (Raft paper, Figure 2, AppendEntries
-    step 3); a store that kept the old one would apply another command than the majority.
+    A follower replaces a conflicting entry with the leader's (Raft paper, Figure 2, AppendEntries step 3). If
+    the store kept the old entry, the server would apply a different command than the rest of the cluster.
     """
     bench.store.store_logs(logs(1, 6))
     bench.store.store_logs(logs(3, 4, term=2))
-    bench.holds([*logs(1, 2), *logs(3, 4, term=2), *logs(5, 6)], "storing 3 and 4 over 1 to 6")
+    bench.holds([*logs(1, 2), *logs(3, 4, term=2), *logs(5, 6)], "overwriting 3 and 4 in a log of 1 to 6")
     bench.store.store_logs(logs(6, 8, term=3))
     bench.holds(
-        [*logs(1, 2), *logs(3, 4, term=2), log(5), *logs(6, 8, term=3)], "storing 6 to 8 over a log to 6"
+        [*logs(1, 2), *logs(3, 4, term=2), log(5), *logs(6, 8, term=3)],
+        "storing 6 to 8 in a log that ends at 6",
     )
 
 
 def both_ends_of_a_range_are_deleted(bench: _Bench) -> None:
-    """delete_range() drops first and last too, and entries that are not there do not matter.
+    """delete_range() includes both ``first`` and ``last``, and ignores indexes that are not in the log.
 
-    hashicorp/raft, LogStore: "the range is inclusive"; one entry left over is one that
-    contradicts the leader's log.
+    See hashicorp/raft, LogStore: "the range is inclusive". A leftover entry may conflict with the leader's
+    log.
     """
     bench.store.store_logs(logs(1, 20))
     bench.store.delete_range(1, 3)
-    bench.holds(logs(4, 20), "deleting 1 to 3 of 1 to 20")
+    bench.holds(logs(4, 20), "deleting 1 to 3 from a log of 1 to 20")
     bench.store.delete_range(18, 20)
-    bench.holds(logs(4, 17), "deleting 18 to 20 of 4 to 20")
+    bench.holds(logs(4, 17), "deleting 18 to 20 from a log of 4 to 20")
     bench.store.delete_range(17, 99)
     bench.store.delete_range(0, 4)
-    bench.holds(logs(5, 16), "deleting 17 to 99 and 0 to 4 of 4 to 17")
+    bench.holds(logs(5, 16), "deleting 17 to 99 and 0 to 4 from a log of 4 to 17")
     bench.store.delete_range(50, 60)
     bench.store.delete_range(9, 8)
-    bench.holds(logs(5, 16), "deleting 50 to 60, and 9 to 8, of 5 to 16")
+    bench.holds(logs(5, 16), "deleting 50 to 60 and 9 to 8 from a log of 5 to 16")
     bench.store.delete_range(1, 99)
     bench.store.delete_range(1, 99)
-    bench.holds([], "deleting everything, twice")
+    bench.holds([], "deleting all entries twice")
 
 
 def a_replaced_suffix_leaves_nothing_behind(bench: _Bench) -> None:
-    """replace_suffix() drops every entry at or after the first one that it stores.
+    """replace_suffix() deletes every existing entry at or after the index of the first new entry.
 
-    What follows a conflicting entry conflicts, too (Raft paper, Figure 2, AppendEntries step 3).
+    All entries after a conflicting entry must be deleted too (Raft paper, Figure 2, AppendEntries step 3).
     """
     bench.store.store_logs(logs(1, 300))
     bench.store.replace_suffix(logs(2, 2, term=3))
-    bench.holds([log(1), log(2, 3)], "replacing 2 to 300 by one entry")
+    bench.holds([log(1), log(2, 3)], "replacing 2 to 300 with one entry")
     bench.store.replace_suffix(logs(3, 6, term=3))
-    bench.holds([log(1), *logs(2, 6, term=3)], "replacing nothing: 3 to 6 after a log to 2")
+    bench.holds([log(1), *logs(2, 6, term=3)], "calling replace_suffix() with 3 to 6 on a log that ends at 2")
     bench.store.replace_suffix(logs(1, 9, term=4))
-    bench.holds(logs(1, 9, term=4), "replacing the whole log")
+    bench.holds(logs(1, 9, term=4), "replacing the entire log")
 
 
 def readers_meet_whole_entries(bench: _Bench) -> None:
-    """A read beside a write returns whole entries in order or raises LogNotFoundError.
+    """A read that is concurrent with a write returns intact entries in order, or raises LogNotFoundError.
 
-    Replicators and the FSM runner read while the main thread appends and drops the prefix.
+    The replicators and the FSM thread read while the main thread appends entries and compacts the log.
     """
     bench.store.store_logs(logs(1, 200))
     done = threading.Event()
@@ -302,11 +307,11 @@ def readers_meet_whole_entries(bench: _Bench) -> None:
         reader.join()
     if reader.finding is not None:
         raise reader.finding
-    _expect_log(bench.store, logs(201, 400), "appending and deleting beside a reader")
+    _expect_log(bench.store, logs(201, 400), "appending and deleting with a concurrent reader")
 
 
 def close_may_be_called_again(bench: _Bench) -> None:
-    """close() is idempotent: a server that failed half-way through its start closes what it has."""
+    """close() is idempotent, because a server that fails partway through startup may close the store again."""
     bench.store.store_log(log(1))
     bench.store.close()
     bench.store.close()

@@ -1,7 +1,7 @@
-"""Does a snapshot store keep its promises?  For whoever writes another one; needs no test framework.
+"""A conformance suite for snapshot stores. It does not require a test framework.
 
-Each promise is a function whose docstring says what it is and why Raft needs it.  The source of
-a promise is the Raft paper, §7, or what hashicorp/raft asks of its stores (snapshot.go).
+Each contract is a function whose docstring states the requirement and why Raft needs it. The requirements
+come from §7 of the Raft paper and from hashicorp/raft's SnapshotStore interface (snapshot.go).
 """
 
 from __future__ import annotations
@@ -32,14 +32,17 @@ MEMBERS = Configuration(
 def check_snapshot_store(
     open_store: Callable[[Path], SnapshotStore], directory: str | Path, durable: bool = True
 ) -> None:
-    """Raise AssertionError, naming the broken promise and its reason, unless the store keeps them all.
+    """Check that a snapshot store satisfies every contract of the ``SnapshotStore`` interface.
 
     Args:
-        open_store: opens the store in a directory, which is empty the first time; called again
-            for the same one, as after a crash: nothing was closed then.
-        directory: an existing directory that the checks may fill, with about 30 MB; each promise
-            gets one in it.
-        durable: False for a store that keeps nothing when the process ends; then nothing is reopened.
+        open_store: A callable that opens the store in the given directory. The directory is empty on the
+            first call, and is passed again without closing anything, to simulate a crash.
+        directory: An existing directory in which each contract creates a subdirectory. The checks write about
+            30 MB.
+        durable: Whether the store keeps its data after the process exits. If False, it is never reopened.
+
+    Raises:
+        AssertionError: The store violates a contract. The message names and explains the contract.
     """
     for promise in PROMISES:
         home = Path(directory) / promise.__name__
@@ -49,7 +52,7 @@ def check_snapshot_store(
 
 
 class _Bench:
-    """One promise's store, and how to open it again."""
+    """The store under test for one contract, and the means to reopen it."""
 
     def __init__(self, open_store: Callable[[Path], SnapshotStore], home: Path, durable: bool) -> None:
         self._open_store = open_store
@@ -59,17 +62,17 @@ class _Bench:
         self.store: Any = open_store(home)
 
     def reopen(self) -> None:
-        """Open the store again, as another process would; nothing if it is not durable."""
+        """Open the store again, as a new process would. Do nothing if it is not durable."""
         if self.durable:
             self.store = self._open_store(self._home)
 
     def begin(self, index: int, term: int = 1, members: Configuration = MEMBERS) -> SnapshotSink:
-        """A snapshot whose configuration is the one of index 1."""
+        """Create a snapshot with configuration index 1 and return its sink."""
         sink: SnapshotSink = self.store.create(1, index, term, members, 1, self.transport)
         return sink
 
     def take(self, index: int, term: int = 1) -> str:
-        """A complete snapshot, whose state tells which one it is; return its id."""
+        """Write a complete snapshot whose contents identify its index and term, and return its ID."""
         sink = self.begin(index, term)
         sink.flush()
         sink.write(state(index, term))
@@ -78,33 +81,33 @@ class _Bench:
         return sink.id
 
     def positions(self) -> list[tuple[int, int]]:
-        """(term, index) of what is listed."""
+        """Return the (term, index) of each listed snapshot."""
         return [(meta.term, meta.index) for meta in self.store.list()]
 
     def read(self, id: str) -> bytes:
-        """The state of the snapshot ``id``."""
+        """Return the contents of the snapshot with the given ID."""
         _, reader = self.store.open(id)
         with reader:
             data: bytes = reader.read()
         return data
 
     def newest_is(self, id: str, wanted: bytes, after: str) -> None:
-        """Check the newest snapshot, now and after reopening."""
-        for when in (after, f"{after}, and reopening the store"):
+        """Check the ID, size and contents of the newest snapshot, both now and after reopening the store."""
+        for when in (after, f"{after} and reopening the store"):
             listed = self.store.list()
-            _expect(listed[0].id if listed else None, id, f"the id of the first in list() after {when}")
-            _expect(listed[0].size, len(wanted), f"the size of the first in list() after {when}")
-            _expect(self.read(id), wanted, f"its state after {when}")
+            _expect(listed[0].id if listed else None, id, f"list()[0].id after {when}")
+            _expect(listed[0].size, len(wanted), f"list()[0].size after {when}")
+            _expect(self.read(id), wanted, f"the contents of the newest snapshot after {when}")
             self.reopen()
 
 
 def state(index: int, term: int = 1) -> bytes:
-    """What the tests' snapshots hold: it tells which one it is."""
+    """Return snapshot contents that identify the given index and term."""
     return b"state of %d/%d" % (index, term)
 
 
 def a_new_store_is_empty(bench: _Bench) -> None:
-    """A new store lists nothing.
+    """A new store lists no snapshots.
 
     A server that finds a snapshot starts from it instead of being bootstrapped.
     """
@@ -112,9 +115,9 @@ def a_new_store_is_empty(bench: _Bench) -> None:
 
 
 def a_snapshot_appears_when_it_is_closed(bench: _Bench) -> None:
-    """A snapshot is listed once close() has returned, and not before.
+    """A snapshot is listed after close() has returned, and not before.
 
-    What is listed is sent to followers and restored at the next start; half a state is a wrong one.
+    Listed snapshots are sent to followers and restored at startup, so a partial one would corrupt the state.
     """
     sink = bench.begin(7)
     for step in ("create()", "write()", "a second write()"):
@@ -125,10 +128,10 @@ def a_snapshot_appears_when_it_is_closed(bench: _Bench) -> None:
 
 
 def the_newest_comes_first(bench: _Bench) -> None:
-    """list() is sorted by term, then index, as numbers, newest first, whatever was closed last.
+    """list() is sorted numerically by term and then index, newest first, regardless of the order of closing.
 
-    A server restores the first one; an installed snapshot must not be hidden by an older one of
-    the server's own, that took longer to write.
+    A server restores the first snapshot in the list. A snapshot installed by the leader must not be hidden by
+    an older local one that took longer to write.
     """
     newest = (0, 0)
     for term, index in ((1, 5), (1, 130), (1, 20), (1, 1000), (2, 3), (36, 2), (5, 999), (36, 1)):
@@ -137,27 +140,29 @@ def the_newest_comes_first(bench: _Bench) -> None:
         for _ in range(2):
             found = bench.positions()
             _expect(found, sorted(found, reverse=True), "the order of list()")
-            _expect(found[:1], [newest], f"the first in list() after closing {id}")
+            _expect(found[:1], [newest], f"list()[:1] after closing {id}")
             bench.reopen()
 
 
 def of_one_position_the_later_comes_first(bench: _Bench) -> None:
-    """Of snapshots of the same index and term, the one that was begun last is listed first.
+    """Among snapshots with the same index and term, the one created last is listed first.
 
-    recover_cluster writes one with other members at the position of one that may be there already,
-    and refuses if the old one comes first: the server would start with the members that are lost.
+    recover_cluster writes a snapshot with a new configuration, possibly at the position of an existing one.
+    It fails if the old one is listed first, because the server would start with the lost members.
     """
     for number in range(12):
         sink = bench.begin(7)
         sink.write(b"number %d" % number)
         sink.close()
-        bench.newest_is(sink.id, b"number %d" % number, f"closing number {number} of one position")
+        bench.newest_is(
+            sink.id, b"number %d" % number, f"closing snapshot {number} with the same index and term"
+        )
 
 
 def every_field_comes_back(bench: _Bench) -> None:
-    """index, term, configuration and its index, size and version are listed as they were given.
+    """The index, term, configuration, configuration index, size and version are read back unchanged.
 
-    The log before the snapshot is gone; who was in the cluster stands nowhere else (Raft paper, §7).
+    After the log is compacted, the snapshot is the only record of the cluster's membership (Raft paper, §7).
     """
     for term, index, members, members_index in (
         (1, 1, MEMBERS, 1),
@@ -169,42 +174,42 @@ def every_field_comes_back(bench: _Bench) -> None:
         sink.close()
         wanted = SnapshotMeta(sink.id, index, term, members, members_index, len(state(index, term)), 1)
         for _ in range(2):
-            _expect(bench.store.list()[0], wanted, "the first in list()")
+            _expect(bench.store.list()[0], wanted, "list()[0]")
             meta, reader = bench.store.open(sink.id)
             reader.close()
-            _expect(meta, wanted, "what open() says")
+            _expect(meta, wanted, "the metadata returned by open()")
             bench.reopen()
 
 
 def every_listed_snapshot_can_be_opened(bench: _Bench) -> None:
-    """Whatever is listed opens, with the state that was written to it.
+    """Every listed snapshot can be opened and contains the data that was written to it.
 
-    When the newest is damaged, the server starts from the next.
+    If the newest snapshot is corrupt, the server starts from the next one.
     """
     for index in range(1, 8):
         bench.take(index)
         bench.reopen()
         for meta in bench.store.list():
-            _expect(bench.read(meta.id), state(meta.index), f"the state of {meta.id}, which is listed")
+            _expect(bench.read(meta.id), state(meta.index), f"the contents of the listed snapshot {meta.id}")
 
 
 def a_cancelled_snapshot_leaves_nothing(bench: _Bench) -> None:
-    """After cancel() nothing is listed that was not before; another cancel() does nothing.
+    """A canceled snapshot is never listed, and cancel() is idempotent.
 
-    The writer of a snapshot cancels it when the FSM fails or a transfer breaks off.
+    The server cancels a snapshot when the FSM fails or a transfer is interrupted.
     """
     before = bench.take(3)
     sink = bench.begin(9)
     sink.write(b"half a state")
     sink.cancel()
     sink.cancel()
-    bench.newest_is(before, state(3), "cancelling a newer one")
+    bench.newest_is(before, state(3), "canceling a newer snapshot")
 
 
 def a_cancelled_snapshot_cannot_be_closed(bench: _Bench) -> None:
-    """close() after cancel() raises, and shows nothing.
+    """close() and write() raise after cancel(), and the snapshot is not listed.
 
-    The log is dropped when close() returns; of a cancelled snapshot nothing is there to replace it.
+    The server compacts the log once close() returns, and a canceled snapshot cannot replace those entries.
     """
     sink = bench.begin(9)
     sink.write(b"half a state")
@@ -215,9 +220,9 @@ def a_cancelled_snapshot_cannot_be_closed(bench: _Bench) -> None:
 
 
 def close_may_be_called_again(bench: _Bench) -> None:
-    """close() is idempotent, and cancel() after it does nothing.
+    """close() is idempotent, and a later cancel() does nothing.
 
-    Both the FSM and the server may close; the server cancels what failed after the close.
+    Both the FSM and the server may close the sink, and the server cancels it if a later step fails.
     """
     sink = bench.begin(4)
     sink.write(state(4))
@@ -228,88 +233,90 @@ def close_may_be_called_again(bench: _Bench) -> None:
 
 
 def a_closed_snapshot_takes_no_more(bench: _Bench) -> None:
-    """write() after close() raises and changes nothing.
+    """write() after close() raises and has no effect.
 
-    The log that led to the snapshot is gone; the snapshot must stay what it is.
+    The entries that the snapshot covers may already be compacted, so the snapshot must never change.
     """
     sink = bench.begin(4)
     sink.write(state(4))
     sink.close()
     _expect_error(lambda: sink.write(b"more"), "write() after close()")
-    bench.newest_is(sink.id, state(4), "writing to it after close()")
+    bench.newest_is(sink.id, state(4), "a write() following close()")
 
 
 def a_writer_that_dies_costs_nothing(bench: _Bench) -> None:
-    """A snapshot that was begun and never ended is never listed, and hides none that was.
+    """A snapshot that was neither closed nor canceled is never listed, and does not hide other snapshots.
 
-    A process may be killed while it writes; the snapshot before must be there when it returns.
+    A process may be killed while it writes a snapshot. The previous one must be available after the restart.
     """
     before = bench.take(3)
     sink = bench.begin(9)
     sink.write(bytes(2_000_000))
-    _expect(bench.positions(), [(1, 3)], "list() while another one is being written")
+    _expect(bench.positions(), [(1, 3)], "list() while a second snapshot is being written")
     bench.newest_is(before, state(3), "a writer stopped without close()")
     after = bench.take(10)
-    bench.newest_is(after, state(10), "a writer stopped and another one finished")
+    bench.newest_is(after, state(10), "one writer stopped and another finished")
 
 
 def every_snapshot_has_a_name_of_its_own(bench: _Bench) -> None:
-    """Snapshots of the same index and term, begun at the same time, have different ids.
+    """Snapshots with the same index and term that are created concurrently have different IDs.
 
-    A leader may send the same snapshot twice at once; the two must not write into one.
+    A leader may send the same snapshot twice at once, and the two transfers must not write to the same place.
     """
     sinks = [bench.begin(5) for _ in range(5)]
-    _expect(len({sink.id for sink in sinks}), 5, "the number of different ids of five snapshots")
+    _expect(len({sink.id for sink in sinks}), 5, "the number of distinct IDs among five snapshots")
     for number, sink in enumerate(sinks):
         sink.write(b"number %d" % number)
     for number, sink in enumerate(sinks):
         sink.close()
         for meta in bench.store.list():
             wanted = b"number %d" % next(i for i, other in enumerate(sinks) if other.id == meta.id)
-            _expect(bench.read(meta.id), wanted, f"the state of {meta.id} after number {number} was closed")
+            _expect(
+                bench.read(meta.id), wanted, f"the contents of {meta.id} after snapshot {number} was closed"
+            )
 
 
 def large_states_come_back(bench: _Bench) -> None:
-    """A state of any size, written and read in pieces of any size, comes back byte for byte.
+    """A snapshot of any size, written and read in chunks of any size, is read back byte for byte.
 
-    write() returns how much it took, which is all of it.
+    write() must accept all the data and return its length.
     """
     sink = bench.begin(1)
     sink.close()
-    bench.newest_is(sink.id, b"", "writing nothing")
+    bench.newest_is(sink.id, b"", "writing an empty snapshot")
     block = bytes(range(256)) * 1021
     for index, sizes in ((2, (1, 0, 65_535, 1_048_577, 524_288)), (3, (9_000_001, 524_287))):
         whole = bytearray()
         sink = bench.begin(index)
         for number, size in enumerate(sizes):
             piece = (block[number:] * (size // len(block) + 2))[:size]
-            _expect(sink.write(piece), size, f"what write() of {size} bytes returned")
+            _expect(sink.write(piece), size, f"the return value of write() for {size} bytes")
             whole += piece
         sink.close()
-        bench.newest_is(sink.id, bytes(whole), f"writing pieces of {sizes} bytes")
-        _expect(_read_in_pieces(bench.store, sink.id), bytes(whole), "the state, read in pieces")
+        bench.newest_is(sink.id, bytes(whole), f"writing chunks of {sizes} bytes")
+        _expect(_read_in_pieces(bench.store, sink.id), bytes(whole), "the contents when read in chunks")
 
 
 def readers_do_not_disturb_each_other(bench: _Bench) -> None:
-    """Several readers of one snapshot each get the whole of it.
+    """Concurrent readers of a snapshot each receive all of its data.
 
-    A leader sends the same snapshot to several followers at once.
+    A leader may send the same snapshot to several followers at once.
     """
     id = bench.take(6)
     _, first = bench.store.open(id)
     head = first.read(4)
     _, second = bench.store.open(id)
-    _expect(second.read(), state(6), "what a second reader gets")
+    _expect(second.read(), state(6), "the data from a second reader")
     second.close()
-    _expect(head + first.read(), state(6), "what the first reader gets when a second one is closed")
+    _expect(head + first.read(), state(6), "the data from the first reader after the second was closed")
     first.close()
-    _expect(bench.read(id), state(6), "what a third reader gets")
+    _expect(bench.read(id), state(6), "the data from a third reader")
 
 
 def a_reader_outlives_its_snapshot(bench: _Bench) -> None:
-    """A reader goes on to the end when newer snapshots take the place of the one it reads.
+    """An open reader can finish even if its snapshot is deleted in favor of newer ones.
 
-    Sending a snapshot takes longer than taking the next ones.
+    Sending a snapshot can take longer than creating the next ones.
     """
     sink = bench.begin(1)
     sink.write(bytes(range(256)) * 8192)
@@ -318,14 +325,15 @@ def a_reader_outlives_its_snapshot(bench: _Bench) -> None:
     head = reader.read(10)
     for index in range(2, 12):
         bench.take(index)
-    _expect(head + reader.read(), bytes(range(256)) * 8192, "what a reader gets of a dropped snapshot")
+    _expect(head + reader.read(), bytes(range(256)) * 8192, "the data from a reader of a deleted snapshot")
     reader.close()
 
 
 def a_missing_snapshot_is_an_error(bench: _Bench) -> None:
-    """open() of an id that is not there raises a RaftError.
+    """open() raises a RaftError for an unknown ID.
 
-    The snapshot may have been dropped since it was listed; the server then lists again.
+    The snapshot may have been deleted since it was listed, in which case the server lists the snapshots
+    again.
     """
     bench.take(2)
     for id in ("1-1-1", "", "no such snapshot", "../elsewhere"):
@@ -333,18 +341,18 @@ def a_missing_snapshot_is_an_error(bench: _Bench) -> None:
             bench.store.open(id)
         except RaftError:
             continue
-        raise _Broken(f"open({id!r}) returned something")
+        raise _Broken(f"open({id!r}) returned instead of raising a RaftError")
 
 
 def other_versions_are_refused(bench: _Bench) -> None:
-    """create() writes version 1 and raises for any other.
+    """create() supports version 1 and raises for any other version.
 
-    The version says how the configuration is kept; one that nobody can read loses it.
+    The version determines how the configuration is encoded, so an unknown version would make it unreadable.
     """
     for version in (0, 2):
         create = partial(bench.store.create, version, 1, 1, MEMBERS, 1, bench.transport)
-        _expect_error(create, f"create() of version {version}")
-    _expect(list(bench.store.list()), [], "list() after create() was refused")
+        _expect_error(create, f"create() with version {version}")
+    _expect(list(bench.store.list()), [], "list() after create() was rejected")
 
 
 PROMISES: tuple[Callable[[_Bench], None], ...] = (
@@ -368,12 +376,12 @@ PROMISES: tuple[Callable[[_Bench], None], ...] = (
 )
 
 
-# How they are checked
+# Assertions
 
 
 def _expect(found: object, wanted: object, what: str) -> None:
     if found != wanted:
-        raise _Broken(f"{what} is {_short(found)}, not {_short(wanted)}")
+        raise _Broken(f"{what}: expected {_short(wanted)}, got {_short(found)}")
 
 
 def _expect_error(call: Callable[[], object], what: str) -> None:
@@ -381,7 +389,7 @@ def _expect_error(call: Callable[[], object], what: str) -> None:
         call()
     except Exception:
         return
-    raise _Broken(f"{what} raised nothing")
+    raise _Broken(f"{what} did not raise an exception")
 
 
 def _short(value: object) -> str:

@@ -1,9 +1,9 @@
-"""What every ``Transport`` promises, as code.  For whoever writes another one.
+"""A conformance suite for ``Transport`` implementations. It does not require a test framework.
 
     def test_my_transport():
         check_transport(lambda: (MyTransport("127.0.0.1:0"), MyTransport("127.0.0.1:0")))
 
-Needs no test framework.
+Each contract is a function whose docstring states the requirement.
 """
 
 from __future__ import annotations
@@ -62,14 +62,17 @@ from .conformance.transport_pair import (
 
 
 def check_transport(make_pair: MakePair) -> None:
-    """Raise AssertionError, naming the promise, unless transports made by ``make_pair`` keep them all.
+    """Check that a transport satisfies every contract of the ``Transport`` interface.
+
+    The snapshot contracts are skipped unless the transport overrides ``install_snapshot``.
 
     Args:
-        make_pair: makes two fresh transports that can reach each other, not serving yet.
-            Called once per promise; the checks close them.
+        make_pair: A callable that returns two new transports that can reach each other and are not serving
+            yet. It is called for each contract, and the checks close the transports.
 
     Raises:
-        ConfigError: ``make_pair`` makes no pair of transports.
+        AssertionError: The transport violates a contract. A note on the exception quotes the contract.
+        ConfigError: ``make_pair`` does not return two distinct transports.
     """
     _check_arguments(make_pair)
     for promise in PROMISES:
@@ -80,11 +83,11 @@ def check_transport(make_pair: MakePair) -> None:
         try:
             promise(pair)
         except AssertionError as failure:
-            failure.add_note(f"broken promise: {promise.__doc__}")
+            failure.add_note(f"violated contract: {promise.__doc__}")
             raise
         except Exception as error:
-            surprise = AssertionError(f"{error!r} where nothing, or a TransportError, was promised")
-            surprise.add_note(f"broken promise: {promise.__doc__}")
+            surprise = AssertionError(f"expected success or a TransportError, got {error!r}")
+            surprise.add_note(f"violated contract: {promise.__doc__}")
             raise surprise from error
         finally:
             pair.close()
@@ -93,20 +96,20 @@ def check_transport(make_pair: MakePair) -> None:
 def _check_arguments(make_pair: Any) -> None:
     if not callable(make_pair):
         raise ConfigError(
-            f"make_pair={make_pair!r} is not callable: pass a function that makes two transports"
+            f"make_pair={make_pair!r} is not callable; pass a function that returns two transports"
         )
     try:
         pair = make_pair()
     except Exception as error:
-        raise ConfigError(f"make_pair={make_pair!r} cannot make transports: {error!r}") from error
+        raise ConfigError(f"make_pair={make_pair!r} failed to create transports: {error!r}") from error
     if not (
         isinstance(pair, tuple | list) and len(pair) == 2 and all(isinstance(t, Transport) for t in pair)
     ):
-        raise ConfigError(f"make_pair={make_pair!r} made {pair!r}, which is no pair of transports")
+        raise ConfigError(f"make_pair={make_pair!r} returned {pair!r}, which is not a pair of transports")
     if pair[0] is pair[1]:
-        raise ConfigError(f"make_pair={make_pair!r} made the same transport twice: it must make two")
+        raise ConfigError(f"make_pair={make_pair!r} returned the same transport twice; it must create two")
     for transport in pair:
-        with suppress(Exception, AssertionError):  # whether close() works is a promise of its own
+        with suppress(Exception, AssertionError):  # separate contracts check close()
             _soon(transport.close)
 
 
@@ -119,23 +122,25 @@ def _entries_of_every_kind() -> list[Log]:
     ]
 
 
-# ── the promises ──
+# Contracts
 
 
 def making_one_starts_no_thread(pair: _Pair) -> None:
-    """Constructing a transport starts no thread; serve() does."""
-    assert not pair.threads_made, f"threads {sorted(t.name for t in pair.threads_made)}"
+    """A transport starts no threads until serve() is called."""
+    assert not pair.threads_made, (
+        f"the constructor started threads: {sorted(t.name for t in pair.threads_made)}"
+    )
 
 
 def addresses_tell_transports_apart(pair: _Pair) -> None:
-    """local_address is where others reach this transport, and no other one."""
+    """local_address is the non-empty, unique address at which peers reach this transport."""
     a, b = pair.a.local_address, pair.b.local_address
-    assert a and b, "an empty local_address"
+    assert a and b, "local_address is empty"
     assert a != b, f"both transports have the address {a}"
 
 
 def every_message_arrives_as_it_was_sent(pair: _Pair) -> None:
-    """Requests and answers of every type arrive with every field."""
+    """Requests and responses of every type arrive with all their fields intact."""
     entries = _entries_of_every_kind()
     header, reply = pair.header, pair.reply_header
     conversations: list[tuple[Request, Response]] = [
@@ -155,13 +160,13 @@ def every_message_arrives_as_it_was_sent(pair: _Pair) -> None:
     if pair.a.carries_questions:
         conversations += [
             (AskRequest(header, "b", bytes(range(256)) * 99), AskResponse(reply, b"\x00answer\xff")),
-            (AskRequest(header, "b"), AskResponse(reply, refusal="it has no answer")),
+            (AskRequest(header, "b"), AskResponse(reply, refusal="no handler is registered")),
         ]
     answers = [answer for _, answer in conversations]
     handler = pair.serve(lambda request: answers.pop(0))
     for request, answer in conversations:
         got = _soon(lambda request=request: pair.a.call(pair.peer, request, _PATIENCE))  # type: ignore[misc]
-        assert got == answer, f"the answer {answer} arrived as {got}"
+        assert got == answer, f"the response {answer} arrived as {got}"
         received = handler.next(f"{request}").request
         assert _same(received, request), f"the request {request} arrived as {received}"
 
@@ -179,7 +184,7 @@ def _same(received: Request, sent: Request) -> bool:
 
 
 def both_ends_serve_and_call(pair: _Pair) -> None:
-    """A transport that serves can call, and be called by the one that it calls."""
+    """Two transports can both serve requests and call each other."""
     pair.b.serve(_Handler(lambda request: pair.granted()))
     pair.a.serve(_Handler(lambda request: RequestVoteResponse(pair.header, 7, False)))
     assert pair.vote() == pair.granted()
@@ -189,7 +194,7 @@ def both_ends_serve_and_call(pair: _Pair) -> None:
 
 
 def size_bytes_weighs_the_entries(pair: _Pair) -> None:
-    """IncomingRpc.size_bytes is at least the size of the commands inside: queues are bounded by it."""
+    """IncomingRpc.size_bytes is at least the total size of the commands, because it is used to bound queues."""
     handler = pair.serve(pair.appended)
     _soon(lambda: pair.a.call(pair.peer, pair.append(1, _entries(100, 1000)), _PATIENCE))
     size = handler.next("the request").size_bytes
@@ -197,17 +202,17 @@ def size_bytes_weighs_the_entries(pair: _Pair) -> None:
 
 
 def answers_may_come_later_and_from_any_thread(pair: _Pair) -> None:
-    """The handler may answer after receive() has returned, on another thread."""
+    """The handler may respond from another thread after receive() has returned."""
     handler = pair.serve(None)
     answers = _Later(lambda: pair.vote())
     rpc = handler.next("the request")
-    assert not rpc.abandoned, "abandoned while the caller waits"
+    assert not rpc.abandoned, "IncomingRpc.abandoned is True while the caller is still waiting"
     threading.Thread(target=rpc.respond, args=(pair.granted(),), daemon=True).start()
     assert answers.result() == pair.granted()
 
 
 def a_waiting_request_delays_no_other(pair: _Pair) -> None:
-    """Votes and heartbeats get through while entries and other calls wait for their answers."""
+    """Votes and heartbeats are delivered while pipelined requests and other calls are waiting for responses."""
     calls = []
 
     def answer(request: Request) -> Response | None:
@@ -224,7 +229,9 @@ def a_waiting_request_delays_no_other(pair: _Pair) -> None:
     for number in range(1, 9):
         stream.send(pair.append(number, _entries(1)))
     waiting = [_Later(lambda: pair.a.call(pair.peer, pair.append(100, _entries(1)), 600.0)) for _ in range(4)]
-    _eventually(lambda: len(calls) == 4, "requests that wait for an answer keep others from the handler")
+    _eventually(
+        lambda: len(calls) == 4, "pending requests prevented other requests from reaching the handler"
+    )
     assert pair.vote() == pair.granted()
     heartbeat = AppendEntriesRequest(pair.header, 7)
     answered = _soon(lambda: pair.a.call(pair.peer, heartbeat, _PATIENCE))
@@ -235,85 +242,89 @@ def a_waiting_request_delays_no_other(pair: _Pair) -> None:
 
 
 def everybody_gets_their_own_answer(pair: _Pair) -> None:
-    """Calls from many threads at once are not mixed up."""
+    """Concurrent calls from many threads each receive their own response."""
     pair.serve(lambda request: pair.granted(getattr(request, "term", 0)))
     waiting = [(term, _Later(lambda term=term: pair.vote(term=term))) for term in range(1, 17)]  # type: ignore[misc]
     for term, one in waiting:
         answer = one.result()
-        assert answer == pair.granted(term), f"the call of term {term} got {answer}"
+        assert answer == pair.granted(term), f"the call for term {term} received {answer}"
 
 
 def a_call_ends_at_its_deadline(pair: _Pair) -> None:
-    """call() raises TransportError once its timeout has passed, not much earlier and not much later."""
+    """call() raises TransportError when its timeout expires, neither much earlier nor much later."""
     pair.serve(None)
     began = time.monotonic()
-    _expect_transport_error(lambda: pair.vote(_SHORT), "a call that nobody answers")
+    _expect_transport_error(lambda: pair.vote(_SHORT), "a call that gets no response")
     took = time.monotonic() - began
-    assert took >= _SHORT * 0.9, f"a timeout of {_SHORT} s was over after {took:.3f} s"
-    assert took < _SHORT + 5.0, f"a timeout of {_SHORT} s took {took:.1f} s"
+    assert took >= _SHORT * 0.9, f"a timeout of {_SHORT} s expired after only {took:.3f} s"
+    assert took < _SHORT + 5.0, f"a timeout of {_SHORT} s took {took:.1f} s to expire"
 
 
 def a_caller_that_gave_up_can_be_told(pair: _Pair) -> None:
-    """IncomingRpc.abandoned becomes True when the caller has gone; a late answer does no harm."""
+    """IncomingRpc.abandoned becomes True once the caller stops waiting, and a late response is harmless."""
     handler = pair.serve(lambda request: pair.granted() if request == pair.vote_request(8) else None)
-    _expect_transport_error(lambda: pair.vote(_SHORT), "a call that nobody answers")
+    _expect_transport_error(lambda: pair.vote(_SHORT), "a call that gets no response")
     rpc = handler.next("the request")
-    _eventually(lambda: rpc.abandoned, "abandoned stayed False after the caller had given up")
+    _eventually(lambda: rpc.abandoned, "IncomingRpc.abandoned stayed False after the caller timed out")
     rpc.respond(pair.granted())
     assert pair.vote(term=8) == pair.granted()
 
 
 def an_error_answer_reaches_the_caller(pair: _Pair) -> None:
-    """A RaftError given to respond() raises TransportError with its text at the caller; the next call works."""
+    """A RaftError passed to respond() reaches the caller as a TransportError with the same message.
+
+    The next call still works.
+    """
     answers: list[Response | RaftError] = [RaftError("boom 42"), pair.granted()]
     pair.serve(lambda request: answers.pop(0))
-    error = _expect_transport_error(pair.vote, "a call that was answered by an error")
-    assert "boom 42" in str(error), f"the text of the error is lost: {error}"
+    error = _expect_transport_error(pair.vote, "a call whose handler responded with an error")
+    assert "boom 42" in str(error), f"the handler's error message is missing from: {error}"
     assert pair.vote() == pair.granted()
 
 
 def nobody_there_is_an_error_that_names_the_peer(pair: _Pair) -> None:
-    """A peer that is not there raises TransportError, within the timeout, and the text says which peer."""
+    """Calling an unreachable peer raises TransportError within the timeout, with its address in the message."""
     pair.serve(None)
     pair.b.close()
     error = _expect_transport_error(lambda: pair.vote(1.0), "a call to a closed transport")
-    assert pair.peer.address in str(error), f"no address in: {error}"
+    assert pair.peer.address in str(error), f"the peer's address is missing from: {error}"
 
 
 def large_messages_pass(pair: _Pair) -> None:
-    """3 MiB in one entry and 4096 entries in one request pass, on a call and on a pipeline."""
+    """Both calls and pipelines can carry a 3 MiB entry and a request with 4096 entries."""
     handler = pair.serve(pair.appended)
     stream = _Stream(pair)
     for entries in (_entries(1, 3 * 1024 * 1024), _entries(4096)):
         request = pair.append(1, entries)
         _soon(lambda request=request: pair.a.call(pair.peer, request, _PATIENCE))  # type: ignore[misc]
         stream.send(request)
-        assert isinstance(stream.next("the answer"), AppendEntriesResponse)
+        assert isinstance(stream.next("the response"), AppendEntriesResponse)
         for _ in range(2):
             received = handler.next("the request").request
-            assert _same(received, request), "entries did not arrive as they were sent"
+            assert _same(received, request), "the received entries differ from those sent"
 
 
 def a_pipeline_keeps_the_order(pair: _Pair) -> None:
-    """Requests of a pipeline arrive in order, each is answered once, and answers come in order."""
+    """Pipelined requests arrive in order, and each gets exactly one response, in the same order."""
     handler = pair.serve(pair.appended)
     stream = _Stream(pair)
     numbers = list(range(1, 201))
     for number in numbers:
         stream.send(pair.append(number, _entries(2)))
-    answers = [stream.next(f"answer {number}") for number in numbers]
+    answers = [stream.next(f"response {number}") for number in numbers]
     answered = [a.last_log if isinstance(a, AppendEntriesResponse) else a for a in answers]
-    assert answered == numbers, f"answers came as {answered}"
+    assert answered == numbers, f"responses arrived in the order {answered}"
     received = [handler.next("a request").request for _ in numbers]
     arrived = [r.prev_log_entry for r in received if isinstance(r, AppendEntriesRequest)]
-    assert arrived == numbers, f"requests arrived as {arrived}"
-    stream.expect_nothing("after the last answer")
+    assert arrived == numbers, f"requests arrived in the order {arrived}"
+    stream.expect_nothing("after the last response")
 
 
 def a_pipeline_carries_every_field(pair: _Pair) -> None:
-    """Requests and answers on a pipeline have all their fields, as on a call, also without entries.
+    """Pipelined requests and responses arrive with all their fields intact, even if they have no entries.
 
-    A follower stores the bytes that arrive: what a pipeline drops is missing on every follower.
+    A follower stores the bytes that it receives, so a field that the pipeline drops is lost on every
+    follower.
     """
     entries = _entries_of_every_kind()
     requests = [
@@ -331,42 +342,42 @@ def a_pipeline_carries_every_field(pair: _Pair) -> None:
     stream = _Stream(pair)
     for request, answer in zip(requests, answers, strict=True):
         stream.send(request)
-        got = stream.next(f"the answer to {request}")
-        assert got == answer, f"the answer {answer} arrived as {got}"
+        got = stream.next(f"the response to {request}")
+        assert got == answer, f"the response {answer} arrived as {got}"
         received = handler.next(f"{request}").request
         assert _same(received, request), f"the request {request} arrived as {received}"
 
 
 def a_pipeline_does_not_wait_for_answers(pair: _Pair) -> None:
-    """send() returns before anything is answered; answers given later come in order."""
+    """send() returns without waiting for a response, and later responses are delivered in order."""
     handler = pair.serve(None)
     stream = _Stream(pair)
     for number in range(1, 9):
         stream.send(pair.append(number))
-    stream.expect_nothing("before any answer was given")
+    stream.expect_nothing("before the handler responded")
     for number in range(1, 9):
         rpc = handler.next(f"request {number}")
         rpc.respond(pair.appended(rpc.request))
     for number in range(1, 9):
-        answer = stream.next(f"answer {number}")
-        assert answer == pair.appended(pair.append(number)), f"answer {number} is {answer}"
+        answer = stream.next(f"response {number}")
+        assert answer == pair.appended(pair.append(number)), f"unexpected response {number}: {answer}"
 
 
 def an_error_answer_ends_a_pipeline(pair: _Pair) -> None:
-    """The first RaftError in answer to a pipelined request breaks the stream: one on_error, then silence."""
+    """The first RaftError response fails the pipeline: on_error is called once, and no callback follows."""
     pair.serve(
         lambda request: (
             RaftError("boom 42") if getattr(request, "prev_log_entry", 0) == 3 else pair.appended(request)
         )
     )
     stream = _Stream(pair)
-    with suppress(TransportError):  # it may be broken before the last one is sent
+    with suppress(TransportError):  # the pipeline may fail before the last request is sent
         for number in range(1, 6):
             stream.send(pair.append(number))
     for number in (1, 2):
-        answer = stream.next(f"answer {number}")
-        assert answer == pair.appended(pair.append(number)), f"answer {number} is {answer}"
-    stream.expect_error("after an error answer")
+        answer = stream.next(f"response {number}")
+        assert answer == pair.appended(pair.append(number)), f"unexpected response {number}: {answer}"
+    stream.expect_error("after an error response")
     stream.expect_nothing("after on_error")
     _expect_transport_error(lambda: stream.send(pair.append(6)), "send() on a broken pipeline")
 

@@ -1,13 +1,14 @@
-"""The bytes of a state that a state machine has captured, without a store of snapshots.
+"""Helpers shared by the conformance suites.
 
-Call user code in a process of its own, which can differ in everything, and end at any moment.
+``checking`` reports a contract violation, and ``captured_bytes`` serializes a state machine's snapshot
+without a snapshot store.
 
-What is called there must be found by its name: a function or class at the top of a module other
-than the program itself.
+``call_in_subprocess`` runs user code in a separate process, which can have a different environment and can
+exit abruptly. That code must be importable: a top-level function or class in a module other than
+``__main__``.
 
-Any value as text, the same text wherever and in whatever order equal values were built.
-
-``repr`` will not do: it shows addresses, and a set in the order of its hashes.
+``describe`` renders a value as canonical text. ``repr`` is unsuitable for comparisons because it includes
+memory addresses and lists sets in hash order.
 """
 
 from __future__ import annotations
@@ -38,24 +39,24 @@ _DEEP = 60
 
 
 class _Broken(Exception):
-    """A promise is broken; the text says what was seen."""
+    """Raised when an implementation violates a contract. The message describes the observed behavior."""
 
 
 @contextmanager
 def checking(subject: str, promise: Callable[..., None]) -> Iterator[None]:
-    """Turn any error in the block into an AssertionError that names ``promise`` and quotes its docstring."""
+    """Convert any exception in the block into an AssertionError that names and quotes ``contract``."""
     try:
         yield
     except Exception as error:
-        finding = str(error) if isinstance(error, _Broken) else f"it raised {error!r}"
+        finding = str(error) if isinstance(error, _Broken) else f"unexpected exception {error!r}"
         reason = " ".join((promise.__doc__ or "").split())
         raise AssertionError(
-            f"the {subject} breaks the promise {promise.__name__}: {finding}. Promised: {reason}"
+            f"the {subject} violates the contract {promise.__name__}: {finding}. Contract: {reason}"
         ) from error
 
 
 class MemorySink(SnapshotSink):
-    """Keeps what is written; has nothing that a SnapshotSink does not promise."""
+    """An in-memory sink that supports only the documented ``SnapshotSink`` interface."""
 
     def __init__(self) -> None:
         self.data = bytearray()
@@ -67,7 +68,7 @@ class MemorySink(SnapshotSink):
 
     def write(self, data: bytes) -> int:
         if self.is_closed or self.is_cancelled:
-            raise ValueError("write() after close() or cancel()")
+            raise ValueError("write() called after close() or cancel()")
         if not isinstance(data, bytes | bytearray | memoryview):
             raise TypeError(f"write() takes bytes, not {type(data).__name__}")
         self.data += data
@@ -81,7 +82,9 @@ class MemorySink(SnapshotSink):
 
 
 def captured_bytes(captured: Any) -> bytes:
-    """What ``FSM.snapshot`` returned, as bytes; an FSMSnapshot is persisted, here, and released."""
+    """Convert the result of ``FSM.snapshot`` to bytes. An FSMSnapshot is persisted on this thread and
+    released.
+    """
     if not isinstance(captured, FSMSnapshot):
         return bytes(captured)
     sink = MemorySink()
@@ -93,7 +96,7 @@ def captured_bytes(captured: Any) -> bytes:
 
 
 class NotReachable(Exception):
-    """The function cannot be named or imported in another process; the text says why."""
+    """Raised when user code cannot be imported in a subprocess. The message gives the reason."""
 
 
 def call_elsewhere(
@@ -102,20 +105,22 @@ def call_elsewhere(
     argument: Any,
     environment: Mapping[str, str] | None = None,
 ) -> Any:
-    """``work(load, argument)`` in a new process, where ``load()`` imports ``user_code``.
+    """Call ``work(load, argument)`` in a subprocess and return its result.
 
-    The process ends at once afterwards, without closing or flushing anything.
+    The subprocess exits immediately afterward, without closing or flushing anything.
 
     Args:
-        work: a function of pyraft.testing, which runs before any user code is imported.
-        argument: for ``work``, and its answer: what JSON can carry.
+        work: A function in ``pyraft.testing``. It starts before any user code is imported.
+        user_code: The function or class that ``load()`` imports and returns.
+        argument: The value passed to ``work``. Both it and the result must be JSON-serializable.
+        environment: Additional environment variables for the subprocess.
 
     Raises:
-        NotReachable: ``user_code`` cannot be named or imported there, or this is such a process.
-        RuntimeError: the process failed.
+        NotImportableError: ``user_code`` cannot be imported, or the caller is itself such a subprocess.
+        RuntimeError: The subprocess failed or timed out.
     """
     if os.environ.get(_INSIDE):
-        raise NotReachable("this is such a process already")
+        raise NotReachable("already running in a conformance subprocess")
     order = {
         "path": [os.path.abspath(entry) for entry in sys.path],
         "work": _name_of(work),
@@ -134,9 +139,9 @@ def call_elsewhere(
             timeout=_TIMEOUT,
         )
     except subprocess.TimeoutExpired as late:
-        raise RuntimeError(f"a process of its own was not done after {_TIMEOUT:g} s") from late
+        raise RuntimeError(f"the subprocess did not finish within {_TIMEOUT:g} s") from late
     if done.returncode != 0:
-        raise RuntimeError(f"a process of its own ended with {done.returncode}: {done.stderr[-2000:]}")
+        raise RuntimeError(f"the subprocess exited with code {done.returncode}: {done.stderr[-2000:]}")
     answer = json.loads(done.stdout)
     if "unreachable" in answer:
         raise NotReachable(answer["unreachable"])
@@ -146,12 +151,14 @@ def call_elsewhere(
 def _name_of(value: Any) -> tuple[str, str]:
     module, name = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
     if not isinstance(module, str) or not isinstance(name, str) or module == "__main__":
-        raise NotReachable(f"{value!r} has no name in a module that can be imported")
+        raise NotReachable(f"{value!r} is not defined in an importable module")
     found: Any = sys.modules.get(module)
     with suppress(AttributeError):
         found = reduce(getattr, name.split("."), found)
     if found is not value:
-        raise NotReachable(f"{module}.{name} is not {value!r}: define it at the top of a module")
+        raise NotReachable(
+            f"{module}.{name} does not refer to {value!r}; define it at the top level of a module"
+        )
     return module, name
 
 
@@ -160,9 +167,9 @@ class _Unreachable(Exception):
 
 
 def _live() -> None:
-    """The life of the other process: an order on standard input, an answer on standard output."""
+    """Run the subprocess: read a JSON request from stdin and write the JSON response to stdout."""
     answer_to = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # what user code prints is no answer
+    os.dup2(2, 1)  # keep the output of user code out of the response
     order = json.load(sys.stdin)
     sys.path[:] = order["path"]
 
@@ -171,7 +178,7 @@ def _live() -> None:
         try:
             return _import(module, name)
         except Exception as error:
-            raise _Unreachable(f"{module}.{name} cannot be imported there: {error!r}") from error
+            raise _Unreachable(f"failed to import {module}.{name} in the subprocess: {error!r}") from error
 
     try:
         answer = {"answer": _import(*order["work"])(load, order["argument"])}
@@ -188,13 +195,14 @@ def _import(module: str, name: str) -> Any:
 
 
 def describe(value: Any, depth: int = 0) -> str:
-    """``value`` as text: equal for equal content, whatever the order of sets and dicts.
+    """Return text that is the same for equal values, regardless of the order of sets and dicts.
 
-    An object without a ``repr`` of its own is described by its attributes, an exception by its
-    arguments, and what has neither (a lock, a generator) by its type alone.
+    An object without a custom ``repr`` is described by its attributes, and an exception by its arguments.
+    Memory addresses are omitted, so an object such as a lock or a generator is described by little more than
+    its type.
     """
     if depth > _DEEP:
-        return "…"  # it contains itself
+        return "…"  # probably a reference cycle
     if isinstance(value, _ATOMS):
         return repr(value)
     deeper = depth + 1
@@ -226,5 +234,5 @@ def _attributes(value: Any) -> dict[str, Any]:
 
 
 def short(text: str, limit: int = 160) -> str:
-    """``text``, or its beginning and its length."""
+    """Return ``text``, truncated to ``limit`` characters and followed by its length if it is longer."""
     return text if len(text) <= limit else f"{text[:limit]}… ({len(text)} characters)"

@@ -1,8 +1,8 @@
-"""Other worlds for a state machine: another clock, another chance, another process.
+"""Helpers that run a state machine with a different clock, different random numbers, or in another process.
 
-What a state machine answers must not depend on them.  In this process only the calling thread
-sees another clock.  In a process of its own everything differs: clock, time zone, hash seed,
-random numbers; that needs a factory which can be found there by its name.
+A state machine's results must not depend on any of these. Within this process, only the calling thread sees
+the shifted clock. In a subprocess the clock, time zone, hash seed and random numbers all differ, but the
+factory must be importable.
 """
 
 from __future__ import annotations
@@ -22,17 +22,18 @@ from .common import MemorySink, _Broken, call_elsewhere, describe, short
 
 FsmFactory = Callable[[], FSM]
 
-_FIRST_INDEX = 3  # a log begins with a configuration and the first leader's entry
+_FIRST_INDEX = 3  # a real log starts with a configuration entry and the first leader's no-op
 _APPENDED_AT = 1_700_000_000_000_000_000
-_DAYS = 400.25  # another year, another day, another time of day
+_DAYS = 400.25  # changes the year, the day and the time of day
 _CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns")
 
 
 @contextmanager
 def other_clock_and_chance(modules: Sequence[ModuleType]) -> Iterator[None]:
-    """The calling thread sees ``time`` 400 days ahead, and the rest of ``random``'s numbers.
+    """Shift the calling thread's ``time`` clocks about 400 days ahead, and reseed ``random``.
 
-    ``modules``: where the functions may be known by names of their own (``from time import time``).
+    Args:
+        modules: Modules to patch as well, in case they use ``from time import time``.
     """
     state = random.getstate()
     shifted = {getattr(time, name): _ahead(name, threading.get_ident()) for name in _CLOCKS}
@@ -52,7 +53,9 @@ def other_clock_and_chance(modules: Sequence[ModuleType]) -> Iterator[None]:
 
 
 def _ahead(name: str, thread: int | None) -> Callable[[], float]:
-    """The clock ``name`` of the time module, ahead for one thread; for all if that is None."""
+    """Return a shifted version of the clock ``time.<name>``, for one thread or, if ``thread`` is None, for
+    all.
+    """
     original = getattr(time, name)
     seconds = int(_DAYS * 86400)
     by = seconds * 1_000_000_000 if name.endswith("_ns") else seconds
@@ -64,20 +67,22 @@ def _ahead(name: str, thread: int | None) -> Callable[[], float]:
     return clock
 
 
-# ── another process ──
+# Running in a subprocess
 
 
 def live_elsewhere(
     factory: Callable[[], Any], commands: Sequence[tuple[bytes, bytes]], hash_seed: int
 ) -> tuple[list[str], bytes]:
-    """What ``factory``'s state machine answers in a process of its own, and its snapshot at the end.
+    """Apply the commands in a subprocess, and return their outcomes and the final snapshot.
 
     Args:
-        commands: data and extensions of each entry.
+        factory: An importable callable that creates the state machine.
+        commands: The data and extensions of each entry.
+        hash_seed: The value of ``PYTHONHASHSEED``. It also selects the time zone.
 
     Raises:
-        NotReachable: the factory cannot be named or imported there.
-        RuntimeError: the process failed otherwise.
+        NotImportableError: The factory cannot be imported in the subprocess.
+        RuntimeError: The subprocess failed for another reason.
     """
     environment = {"PYTHONHASHSEED": str(hash_seed), "TZ": "AAA-14" if hash_seed % 2 else "ZZZ+11"}
     texts = [[part.hex() for part in command] for command in commands]
@@ -93,7 +98,7 @@ def _replay_elsewhere(load: Callable[[], Any], commands: list[list[str]]) -> tup
 
 
 def _shift_every_clock() -> None:
-    """Before user code is imported, so that it finds nothing else."""
+    """Shift all clocks. Call this before importing user code, so that it cannot bind the real ones."""
     import datetime
 
     original = datetime.datetime
@@ -121,13 +126,13 @@ def _shift_every_clock() -> None:
 
 
 def replay(factory: FsmFactory, commands: Sequence[bytes | Log]) -> tuple[list[str], bytes]:
-    """What a new state machine does with each command, as text, and its snapshot at the end."""
+    """Apply the commands to a new state machine, and return each outcome as text and the final snapshot."""
     fsm = factory()
     return _feed(fsm, _logs_of(commands)), _persisted(fsm.snapshot())
 
 
 def _logs_of(commands: Sequence[bytes | Log]) -> list[Log]:
-    """Commands as entries: with gaps in the indexes where a new leader's entry is, and rising terms."""
+    """Convert commands to log entries, with increasing terms and an index gap for each new leader's no-op."""
     return [
         Log(
             index=_FIRST_INDEX + number + number // 7,
@@ -145,7 +150,7 @@ def _parts(command: bytes | Log) -> tuple[bytes, bytes]:
 
 
 def _feed(fsm: FSM, logs: Sequence[Log]) -> list[str]:
-    """Apply one by one; what became of each, as text."""
+    """Apply the entries one at a time, and return each outcome as text."""
     return [_outcome(*_apply(fsm, log)) for log in logs]
 
 
@@ -179,7 +184,7 @@ def _batch(fsm: BatchingFSM, logs: Sequence[Log]) -> Sequence[Any]:
 def _refused(fsm: FSM, log: Log, error: BaseException) -> tuple[str, Any]:
     if not isinstance(error, Exception):
         raise _Stops(
-            f"apply() raised {error!r}, which is no Exception, for {short(repr(log.data))}"
+            f"apply() raised {error!r}, which is not an Exception subclass, for {short(repr(log.data))}"
         ) from error
     try:
         fatal = fsm.is_fatal(error)
@@ -187,13 +192,13 @@ def _refused(fsm: FSM, log: Log, error: BaseException) -> tuple[str, Any]:
         raise _Stops(f"is_fatal({error!r}) raised {raised!r}") from raised
     if fatal:
         raise _Stops(
-            f"apply() raised {error!r} for {short(repr(log.data))}, and is_fatal() is true of it"
+            f"apply() raised {error!r} for {short(repr(log.data))}, and is_fatal() returned True"
         ) from error
     return "raised", error
 
 
 class _Stops(_Broken):
-    """A command would stop the server."""
+    """Raised when a command would shut the server down."""
 
 
 def _outcome(what: str, value: Any) -> str:
@@ -219,7 +224,9 @@ def _on_another_thread(function: Callable[[], Any]) -> Any:
 
 
 def _persisted(captured: Any) -> bytes:
-    """The bytes of what ``snapshot`` returned; an FSMSnapshot is persisted and released."""
+    """Convert the result of ``snapshot`` to bytes. An FSMSnapshot is persisted on another thread and
+    released.
+    """
     if isinstance(captured, bytes):
         return captured
     if not isinstance(captured, FSMSnapshot):
@@ -234,5 +241,5 @@ def _persisted(captured: Any) -> bytes:
     finally:
         captured.release()
     if sink.is_cancelled:
-        raise _Broken("persist() cancelled the sink and raised nothing")
+        raise _Broken("persist() canceled the sink without raising an exception")
     return bytes(sink.data)

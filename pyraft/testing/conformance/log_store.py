@@ -1,8 +1,7 @@
-"""One log store on a bench: opened, closed, killed and compared, for the checks of what every one promises.
+"""The fixture and assertions for ``check_log_store``, and some of its contracts.
 
-What every log store promises at its edges: gaps, limits, large batches, damage by its caller.
-
-What every store promises of the few values that it keeps beside the log.
+The contracts here cover edge cases (gaps, size limits, large batches, invalid writes) and the ``StableStore``
+interface.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ NO_LIMIT = 1 << 40
 
 
 class _Bench:
-    """One promise's store, and how to open it again."""
+    """The store under test for one contract, and the means to reopen it."""
 
     def __init__(self, open_store: Callable[[Path], LogStore], home: Path, durable: bool) -> None:
         self.open_store = open_store
@@ -34,7 +33,7 @@ class _Bench:
         return isinstance(self.store, StableStore)
 
     def reopen(self) -> None:
-        """Close the store and open it again; nothing if it is not durable."""
+        """Close and reopen the store. Do nothing if it is not durable."""
         if self.durable:
             self.store.close()
             self.store = self.open_store(self.home)
@@ -43,25 +42,25 @@ class _Bench:
         self.store.close()
 
     def holds(self, logs: Iterable[Log], after: str) -> None:
-        """Check that the log is exactly ``logs``, now and after reopening."""
+        """Check that the log contains exactly ``logs``, both now and after reopening the store."""
         _expect_log(self.store, list(logs), after)
         if self.durable:
             self.reopen()
-            _expect_log(self.store, list(logs), f"{after}, and reopening the store")
+            _expect_log(self.store, list(logs), f"{after} and reopening the store")
 
 
 def log(index: int, term: int = 1, data: bytes | None = None, type: LogType = LogType.COMMAND) -> Log:
-    """An entry whose data tells which one it is."""
+    """Return an entry whose default data identifies its index and term."""
     return Log(index, term, type, b"%d/%d" % (index, term) if data is None else data)
 
 
 def logs(first: int, last: int, term: int = 1) -> list[Log]:
-    """The entries ``first`` to ``last``, both included."""
+    """Return the entries from ``first`` to ``last``, inclusive."""
     return [log(index, term) for index in range(first, last + 1)]
 
 
 class _Reader(threading.Thread):
-    """Reads what may be there until told to stop; keeps the first thing that is wrong."""
+    """A thread that reads from the store until ``done`` is set, and records the first error."""
 
     def __init__(self, store: LogStore, done: threading.Event) -> None:
         super().__init__(name="check-log-store-reader", daemon=True)
@@ -85,28 +84,30 @@ class _Reader(threading.Thread):
             except LogNotFoundError:
                 continue
             wanted = [log(index), *logs(index, index + len(found) - 2)]
-            _expect(found, wanted, f"get_log({index}) and get_logs({index}, {last}) beside a writer")
+            _expect(found, wanted, f"get_log({index}) and get_logs({index}, {last}) during concurrent writes")
 
 
-# How they are checked
+# Assertions
 
 
 def _expect(found: object, wanted: object, what: str) -> None:
     if found != wanted:
-        raise _Broken(f"{what} is {_short(found)}, not {_short(wanted)}")
+        raise _Broken(f"{what}: expected {_short(wanted)}, got {_short(found)}")
     if isinstance(wanted, bytes | int) and not isinstance(found, type(wanted)):
-        raise _Broken(f"{what} is a {type(found).__name__}, not {type(wanted).__name__}")
+        raise _Broken(f"{what}: expected type {type(wanted).__name__}, got {type(found).__name__}")
     for entry in found if isinstance(found, list) else [found]:
         if isinstance(entry, Log):
             _expect_types(entry, what)
 
 
 def _expect_types(entry: Log, what: str) -> None:
-    """Equal is not enough: ``1 == LogType.NOOP``, and a memoryview equals the bytes it shows."""
+    """Check the field types. Equality is not enough: ``1 == LogType.NOOP``, and a memoryview equals its
+    bytes.
+    """
     for name, kind in (("data", bytes), ("extensions", bytes), ("encoded", bytes), ("type", LogType)):
         value = getattr(entry, name)
         if not isinstance(value, kind):
-            raise _Broken(f"{what} has {name} of type {type(value).__name__}, not {kind.__name__}")
+            raise _Broken(f"{what}: expected {name} of type {kind.__name__}, got {type(value).__name__}")
 
 
 def _short(value: object) -> str:
@@ -119,7 +120,7 @@ def _short(value: object) -> str:
 def _expect_log(store: LogStore, wanted: list[Log], after: str) -> None:
     ends = (wanted[0].index, wanted[-1].index) if wanted else (0, 0)
     _expect((store.first_index(), store.last_index()), ends, f"(first_index(), last_index()) after {after}")
-    for entry in wanted[:: 1 + len(wanted) // 200]:  # of a long log, a sample one by one
+    for entry in wanted[:: 1 + len(wanted) // 200]:  # read only a sample of a long log individually
         _expect(store.get_log(entry.index), entry, f"get_log({entry.index}) after {after}")
     if wanted:
         _expect(store.get_logs(*ends, NO_LIMIT), wanted, f"get_logs{ends} after {after}")
@@ -131,16 +132,16 @@ def _expect_missing(store: LogStore, indexes: Iterable[int]) -> None:
         try:
             found = store.get_log(max(index, 0))
         except LogNotFoundError as error:
-            _expect(error.index, max(index, 0), "the index that LogNotFoundError names")
+            _expect(error.index, max(index, 0), "LogNotFoundError.index")
             continue
         raise _Broken(f"get_log({index}) returned {_short(found)} instead of raising LogNotFoundError")
 
 
 def a_range_is_limited_by_index_and_bytes(bench: _Bench) -> None:
-    """get_logs() ends at ``last``, or before the data passes ``max_bytes``, with one entry at least.
+    """get_logs() stops at ``last`` or before the data exceeds ``max_bytes``, but returns at least one entry.
 
-    Without the limit one request outgrows what a transport can carry; with none at all an
-    entry larger than the limit would never be replicated.
+    Without the limit, a request could exceed the transport's maximum message size. Without the one-entry
+    minimum, an entry larger than the limit would never be replicated.
     """
     bench.store.store_logs([log(index, data=b"x" * 100) for index in range(1, 11)])
     for first, last, max_bytes, expected in (
@@ -154,25 +155,25 @@ def a_range_is_limited_by_index_and_bytes(bench: _Bench) -> None:
     ):
         found = [entry.index for entry in bench.store.get_logs(first, last, max_bytes)]
         wanted = list(range(first, first + expected))
-        _expect(found, wanted, f"get_logs({first}, {last}, {max_bytes}) of entries of 100 bytes")
+        _expect(found, wanted, f"get_logs({first}, {last}, {max_bytes}) with 100-byte entries")
 
 
 def large_batches_are_stored_whole(bench: _Bench) -> None:
-    """A batch of thousands of entries, or of megabytes, is stored as one.
+    """A batch of thousands of entries, or of several megabytes, is stored completely.
 
-    The leader writes all that waits in one commit, and a follower what one message carried.
+    The leader writes all queued entries in one commit, and a follower does the same with each request.
     """
     bench.store.store_logs(logs(1, 5000))
     large = [log(5000 + number, data=bytes([number]) * (1 << 20)) for number in range(1, 6)]
     bench.store.store_logs(large)
-    bench.holds([*logs(1, 5000), *large], "storing 5000 small and five large entries")
+    bench.holds([*logs(1, 5000), *large], "storing 5000 small and 5 large entries")
 
 
 def a_refused_write_changes_nothing(bench: _Bench) -> None:
-    """A write that raises because of its argument leaves no part of it behind, or in memory only.
+    """A write that raises because of an invalid argument has no effect on a durable store.
 
-    Half a batch would be entries that nobody acknowledged and no leader knows this server has;
-    a suffix that was dropped before its replacement failed may have been acknowledged.
+    A partial batch would leave entries that the server never acknowledged and that no leader knows about. A
+    suffix that was deleted before its replacement failed may already have been acknowledged.
     """
     bench.store.store_logs(logs(1, 4))
     for write in (bench.store.store_logs, bench.store.replace_suffix):
@@ -180,20 +181,24 @@ def a_refused_write_changes_nothing(bench: _Bench) -> None:
             write([log(5, 2), log(6, 2), None])
         except Exception:  # noqa: S112  (which one is the store's business)
             continue
-        raise _Broken(f"{write.__name__}() took a batch with None in it")
-    if not bench.durable:  # the server stops, and its memory goes with it
-        _expect(bench.store.get_logs(1, 4, NO_LIMIT), logs(1, 4), "refusing batches with None in them")
+        raise _Broken(f"{write.__name__}() accepted a batch containing None")
+    if not bench.durable:  # a failed write stops the server, so partial in-memory changes are harmless
+        _expect(
+            bench.store.get_logs(1, 4, NO_LIMIT),
+            logs(1, 4),
+            "get_logs(1, 4) after rejecting batches containing None",
+        )
         return
-    bench.holds(logs(1, 4), "refusing batches with None in them")
+    bench.holds(logs(1, 4), "rejecting batches containing None")
     with suppress(Exception):
         bench.store.replace_suffix([log(3, 2), log(4, 2), None])
-    bench.holds(logs(1, 4), "refusing a suffix from 3 on with None in it")
+    bench.holds(logs(1, 4), "rejecting a suffix that starts at 3 and contains None")
 
 
 def an_entry_once_read_stays_as_it_is(bench: _Bench) -> None:
-    """What a read returned does not change when the store does.
+    """Entries returned by a read do not change when the store is modified later.
 
-    Another thread may still be encoding it for a peer.
+    Another thread may still be encoding them for a peer.
     """
     bench.store.store_logs(logs(1, 50))
     one, several = bench.store.get_log(20), bench.store.get_logs(1, 50, NO_LIMIT)
@@ -205,30 +210,34 @@ def an_entry_once_read_stays_as_it_is(bench: _Bench) -> None:
 
 
 def gaps_are_refused_or_kept(bench: _Bench) -> None:
-    """A store whose is_monotonic() is True refuses gaps; any other keeps them as gaps.
+    """A store whose is_monotonic() returns True rejects gaps in the log. Any other store preserves them.
 
-    After a snapshot was installed, pyraft clears the log of a monotonic store first
-    (hashicorp/raft: MonotonicLogStore).
+    After installing a snapshot, pyraft clears the log of a monotonic store before it appends (hashicorp/raft:
+    MonotonicLogStore).
     """
     bench.store.store_logs(logs(1, 3))
     if not bench.store.is_monotonic():
         bench.store.store_logs(logs(10, 11))
-        _expect((bench.store.first_index(), bench.store.last_index()), (1, 11), "ends of 1-3 and 10-11")
+        _expect(
+            (bench.store.first_index(), bench.store.last_index()),
+            (1, 11),
+            "(first_index(), last_index()) after storing 1 to 3 and 10 to 11",
+        )
         _expect_missing(bench.store, [4, 9])
         return
     try:
         bench.store.store_logs(logs(10, 11))
     except Exception:
-        bench.holds(logs(1, 3), "refusing a gap")
+        bench.holds(logs(1, 3), "rejecting a gap")
     else:
-        raise _Broken("is_monotonic() is True, but it took entry 10 after entry 3")
+        raise _Broken("is_monotonic() returned True, but the store accepted entry 10 after entry 3")
 
 
 def configurations_are_found_without_a_scan(bench: _Bench) -> None:
-    """configuration_indexes(), where a store has it, names the configuration entries, newest last.
+    """configuration_indexes(), if implemented, returns the indexes of the configuration entries in order.
 
-    A server takes its configuration from the log as soon as it is there, and goes back to the
-    one before when it is truncated (Raft dissertation, §4.1): a stale answer is a wrong majority.
+    A server uses a configuration as soon as it is in the log, and reverts to the previous one if it is
+    truncated (Raft dissertation, §4.1). A stale result makes the server use the wrong quorum.
     """
     if not hasattr(bench.store, "configuration_indexes"):
         return
@@ -237,7 +246,7 @@ def configurations_are_found_without_a_scan(bench: _Bench) -> None:
         _expect(tuple(bench.store.configuration_indexes()), indexes, f"configuration_indexes() after {after}")
         bench.reopen()
         again = tuple(bench.store.configuration_indexes())
-        _expect(again, indexes, f"configuration_indexes() after {after}, and reopening")
+        _expect(again, indexes, f"configuration_indexes() after {after} and reopening the store")
 
     def configuration(index: int, term: int = 1) -> Log:
         return log(index, term, type=LogType.CONFIGURATION)
@@ -245,31 +254,31 @@ def configurations_are_found_without_a_scan(bench: _Bench) -> None:
     expect((), "opening a new store")
     bench.store.store_logs([configuration(1), log(2), configuration(3), *logs(4, 9)])
     bench.store.store_log(configuration(10))
-    expect((1, 3, 10), "storing three")
+    expect((1, 3, 10), "storing three configurations")
     bench.store.store_logs([configuration(2, 2), log(3, 2)])
-    expect((1, 2, 10), "replacing an entry by one, and one by an entry")
+    expect((1, 2, 10), "replacing a command with a configuration and vice versa")
     bench.store.replace_suffix([log(10, 3), configuration(11, 3)])
-    expect((1, 2, 11), "replacing one that was truncated")
+    expect((1, 2, 11), "replacing a suffix that contained a configuration")
     bench.store.replace_suffix([log(11, 4)])
-    expect((1, 2), "truncating the newest")
+    expect((1, 2), "truncating the newest configuration")
     bench.store.delete_range(1, 1)
     expect((2,), "deleting a prefix")
     bench.store.delete_range(2, 99)
-    expect((), "deleting everything")
+    expect((), "deleting all entries")
 
 
-# Promises of a StableStore
+# StableStore contracts
 
 
 def values_come_back(bench: _Bench) -> None:
-    """A value is read as it was stored last, whatever its bytes; a key never set reads as None.
+    """get() returns the last value stored for a key, whatever its bytes, or None if the key was never set.
 
-    The ballot is kept here: a server that reads another vote than it gave can vote twice in one
-    term (Raft paper, §5.2).
+    The term and vote are stored this way. A server that reads back the wrong vote can vote twice in one term
+    (Raft paper, §5.2).
     """
     if not bench.is_stable_store():
         return
-    _expect(bench.store.get(b"missing"), None, "get() of a key never set")
+    _expect(bench.store.get(b"missing"), None, "get() of a missing key")
     values = {b"CurrentTerm": b"\x00" * 8, b"k\x00\xff": b"", b"k": bytes(range(256)), b"K": b"other case"}
     for key, value in values.items():
         bench.store.set(key, b"old " + value)
@@ -281,24 +290,24 @@ def values_come_back(bench: _Bench) -> None:
 
 
 def numbers_come_back(bench: _Bench) -> None:
-    """Numbers are 0 to 2**64 - 1, kept as eight bytes, most significant first; 0 if never set.
+    """Integers from 0 to 2**64 - 1 are stored as eight big-endian bytes. A missing key reads as 0.
 
-    The current term is such a number, and other tools read the eight bytes.
+    The current term is stored this way, and other tools read the raw bytes.
     """
     if not bench.is_stable_store():
         return
-    _expect(bench.store.get_uint64(b"missing"), 0, "get_uint64() of a key never set")
+    _expect(bench.store.get_uint64(b"missing"), 0, "get_uint64() of a missing key")
     for number in (0, 1, 258, 2**64 - 1):
         bench.store.set_uint64(b"n", number)
         bench.reopen()
         _expect(bench.store.get_uint64(b"n"), number, "get_uint64()")
-        _expect(bench.store.get(b"n"), number.to_bytes(8, "big"), "get() of a number")
+        _expect(bench.store.get(b"n"), number.to_bytes(8, "big"), "get() of a value stored with set_uint64()")
 
 
 def log_and_values_do_not_mix(bench: _Bench) -> None:
-    """No key is taken for a log entry, and deleting the log keeps the values.
+    """Keys never collide with log entries, and deleting the log preserves the stored values.
 
-    A follower that throws its whole log away for a snapshot must not forget its vote.
+    A follower that discards its entire log for a snapshot must not forget its vote.
     """
     if not bench.is_stable_store():
         return
@@ -308,6 +317,6 @@ def log_and_values_do_not_mix(bench: _Bench) -> None:
         bench.store.set(key, b"value of " + key)
     bench.holds(logs(5, 9), "setting keys that look like log indexes")
     bench.store.delete_range(1, 99)
-    bench.holds([], "deleting the whole log")
+    bench.holds([], "deleting the entire log")
     for key in keys:
         _expect(bench.store.get(key), b"value of " + key, f"get({key!r}) after the log was deleted")

@@ -1,7 +1,4 @@
-"""What every transport promises of the snapshots that it carries.
-
-What every transport promises of its end: callers wake up, threads go.
-"""
+"""The contracts of ``check_transport`` for sending snapshots and for closing pipelines and transports."""
 
 from __future__ import annotations
 
@@ -38,11 +35,11 @@ from .transport_pair import (
     _Stream,
 )
 
-# ── snapshots ──
+# Snapshots
 
 
 class _Received:
-    """A handler that reads a snapshot to its end, and how that ended."""
+    """A snapshot handler that reads the entire stream and records the data or the error."""
 
     def __init__(self, handler: _Handler, answer: InstallSnapshotResponse, max_bytes: int = 4096) -> None:
         self.began = threading.Event()
@@ -70,18 +67,20 @@ class _Received:
         try:
             return self.outcome.get(timeout=_PATIENCE)
         except Empty:
-            raise AssertionError(
-                f"the peer's handler did not come to an end within {_PATIENCE:g} s"
-            ) from None
+            raise AssertionError(f"the peer's handler did not finish within {_PATIENCE:g} s") from None
 
     def expect_broken(self, when: str) -> None:
         _, outcome = self.result()
-        assert not isinstance(outcome, bytes), f"{len(outcome)} bytes taken for a complete snapshot {when}"
-        assert isinstance(outcome, TransportError), f"read() raised {outcome!r} {when}"
+        assert not isinstance(outcome, bytes), (
+            f"the handler received {len(outcome)} bytes as a complete snapshot {when}"
+        )
+        assert isinstance(outcome, TransportError), (
+            f"expected read() to raise a TransportError {when}, got {outcome!r}"
+        )
 
 
 class _Sending:
-    """``install_snapshot`` on a thread of its own."""
+    """An ``install_snapshot`` call that runs on a background thread."""
 
     def __init__(self, pair: _Pair, size: int, source: _Bytes | None = None, timeout: float = 600.0) -> None:
         self.request = _snapshot(pair, size)
@@ -114,33 +113,35 @@ def _installed(pair: _Pair) -> InstallSnapshotResponse:
 
 
 def a_snapshot_arrives_as_it_was_sent(pair: _Pair) -> None:
-    """install_snapshot() brings every byte, in order, in any pieces, and returns the handler's answer."""
+    """install_snapshot() delivers every byte in order, for any read size, and returns the handler's response."""
     handler = pair.serve(None)
     for size, max_bytes in ((5 * 1024 * 1024 + 3, 1000), (1_000_000, 10**7), (1, 1), (0, 4096)):
         received = _Received(handler, _installed(pair), max_bytes)
         sending = _Sending(pair, size)
         request, data = received.result()
         assert request == sending.request, f"the request {sending.request} arrived as {request}"
-        assert isinstance(data, bytes), f"a snapshot of {size} bytes ended in {data!r}"
-        assert data == _pattern(0, size), f"{size} bytes arrived as {len(data)} bytes, or as others"
+        assert isinstance(data, bytes), f"reading a snapshot of {size} bytes failed with {data!r}"
+        assert data == _pattern(0, size), (
+            f"the snapshot data differs: sent {size} bytes, received {len(data)} bytes"
+        )
         answer = sending.result()
-        assert answer == _installed(pair), f"the answer {_installed(pair)} arrived as {answer}"
+        assert answer == _installed(pair), f"the response {_installed(pair)} arrived as {answer}"
 
 
 def a_snapshot_that_is_refused_says_why(pair: _Pair) -> None:
-    """A RaftError that receive_snapshot() returns or raises reaches the sender, with its text."""
+    """A RaftError that receive_snapshot() returns or raises reaches the sender, including its message."""
     handler = pair.serve(None)
     handler.on_snapshot = lambda request, source: RaftError("boom 42")
     for size in (100, _ENDLESS):
-        error = _Sending(pair, size).expect_error("that was refused")
-        assert "boom 42" in str(error), f"the text of the error is lost: {error}"
+        error = _Sending(pair, size).expect_error("that was rejected")
+        assert "boom 42" in str(error), f"the handler's error message is missing from: {error}"
     handler.on_snapshot = lambda request, source: _raise(RaftError(f"boom {len(source.read(100))}"))
-    error = _Sending(pair, _ENDLESS).expect_error("that was refused in the middle")
-    assert "boom 100" in str(error), f"the text of the error is lost: {error}"
+    error = _Sending(pair, _ENDLESS).expect_error("that was rejected mid-stream")
+    assert "boom 100" in str(error), f"the handler's error message is missing from: {error}"
 
 
 def a_snapshot_may_be_answered_without_reading_it(pair: _Pair) -> None:
-    """The sender gets an answer that is given before the last byte, and stops sending."""
+    """If the handler responds before reading the last byte, the sender gets the response and stops sending."""
     handler = pair.serve(None)
     answer = InstallSnapshotResponse(pair.reply_header, 9, False)
     handler.on_snapshot = lambda request, source: answer
@@ -155,7 +156,7 @@ def a_snapshot_may_be_answered_without_reading_it(pair: _Pair) -> None:
 
 
 def a_broken_source_is_no_snapshot(pair: _Pair) -> None:
-    """A source that raises or ends early fails on both sides: the handler never sees a complete snapshot."""
+    """If the source raises or ends early, both sides fail and the handler never sees a complete snapshot."""
     handler = pair.serve(None)
     for end_at in (0, 300_000):
         for error in (OSError("disk 42"), None):
@@ -163,29 +164,29 @@ def a_broken_source_is_no_snapshot(pair: _Pair) -> None:
             sending = _Sending(pair, 300_001, _Bytes(300_001, end_at, error))
             failure = sending.expect_error(f"whose source ended with {error!r}")
             if error is not None:
-                assert failure.__cause__ is error, f"the source's error is not the cause of {failure!r}"
+                assert failure.__cause__ is error, f"the source's error is not the __cause__ of {failure!r}"
             if received.began.wait(_SHORT):
-                received.expect_broken(f"after its source ended with {error!r} at {end_at}")
+                received.expect_broken(f"after the source ended with {error!r} at offset {end_at}")
 
 
 def a_peer_that_reads_nothing_holds_a_snapshot_back(pair: _Pair) -> None:
-    """What the peer does not read stays with the sender, which fails once nothing has moved for its timeout."""
+    """The sender does not run far ahead of the peer, and fails after making no progress for its timeout."""
     handler = pair.serve(None)
     received = _Received(handler, _installed(pair))
     received.go_on.clear()
     began = time.monotonic()
     sending = _Sending(pair, _ENDLESS, timeout=_SHORT)
-    sending.expect_error("to a peer that reads nothing")
-    assert time.monotonic() - began >= _SHORT, "it failed before its timeout"
+    sending.expect_error("to a peer that does not read")
+    assert time.monotonic() - began >= _SHORT, "install_snapshot failed before its timeout"
     ahead = sending.source.position
-    assert ahead <= 64 * 1024 * 1024, f"{ahead} bytes were sent to a peer that reads nothing"
+    assert ahead <= 64 * 1024 * 1024, f"{ahead} bytes were sent to a peer that does not read"
     received.go_on.set()
-    if received.began.wait(_SHORT):  # on a busy machine the sender may have given up before
-        received.expect_broken("after the sender had given up")
+    if received.began.wait(_SHORT):  # on a busy machine, the sender may time out before the handler starts
+        received.expect_broken("after the sender timed out")
 
 
 def a_snapshot_delays_no_other(pair: _Pair) -> None:
-    """Votes, heartbeats and entries get through while a snapshot is on its way."""
+    """Votes, heartbeats and entries are delivered while a snapshot is being sent."""
     handler = pair.serve(
         lambda request: (
             pair.appended(request) if isinstance(request, AppendEntriesRequest) else pair.granted()
@@ -200,27 +201,29 @@ def a_snapshot_delays_no_other(pair: _Pair) -> None:
         assert answer == pair.appended(request)
     assert pair.vote() == pair.granted()
     sending.is_over = True
-    sending.expect_error("that is over")
+    sending.expect_error("that was canceled")
     received.go_on.set()
 
 
 def a_snapshot_that_is_over_ends_soon(pair: _Pair) -> None:
-    """Once is_over() is True install_snapshot() raises, whatever it waits for, and the handler learns of it."""
+    """Once is_over() returns True, install_snapshot() raises even if it is blocked, and the handler's read
+    fails.
+    """
     handler = pair.serve(None)
-    for size in (_ENDLESS, 100):  # waiting for room; waiting for the answer
+    for size in (_ENDLESS, 100):  # blocked on flow control, then blocked on the response
         received = _Received(handler, _installed(pair), 50)
         received.go_on.clear()
         sending = _Sending(pair, size)
         assert received.began.wait(_PATIENCE), "the snapshot never reached the peer's handler"
         sending.is_over = True
-        sending.expect_error("that is over")
+        sending.expect_error("that was canceled")
         received.go_on.set()
         if size == _ENDLESS:
-            received.expect_broken("after the sender had given up")
+            received.expect_broken("after the sender canceled")
 
 
 def close_ends_snapshots(pair: _Pair) -> None:
-    """close(), on either side, ends a snapshot that is on its way, on both sides, and its threads."""
+    """Closing the receiver aborts a snapshot in flight on both sides. No threads remain once both are closed."""
     handler = pair.serve(None)
     received = _Received(handler, _installed(pair))
     sending = _Sending(pair, _ENDLESS)
@@ -230,22 +233,26 @@ def close_ends_snapshots(pair: _Pair) -> None:
     received.expect_broken("after close()")
     _soon(pair.a.close)
     _Sending(pair, 100).expect_error("after close()")
-    _eventually(lambda: not pair.threads_left(), f"threads are left after close(): {pair.threads_left()}")
+    _eventually(
+        lambda: not pair.threads_left(), f"threads still running after close(): {pair.threads_left()}"
+    )
 
 
 def closing_the_sender_ends_snapshots(pair: _Pair) -> None:
-    """close() of the sender's transport ends install_snapshot() at once, and the handler learns of it."""
+    """Closing the sender's transport makes install_snapshot() raise immediately, and the handler's read
+    fails.
+    """
     handler = pair.serve(None)
     received = _Received(handler, _installed(pair))
     sending = _Sending(pair, _ENDLESS)
     assert received.began.wait(_PATIENCE), "the snapshot never reached the peer's handler"
     _soon(pair.a.close)
     sending.expect_error("when its transport closed")
-    received.expect_broken("after the sender had closed")
+    received.expect_broken("after the sender closed")
 
 
 class _Later(Generic[T]):
-    """A call on a thread of its own."""
+    """A function call that runs on a background thread."""
 
     def __init__(self, function: Callable[[], T]) -> None:
         self._done: SimpleQueue[T | BaseException] = SimpleQueue()
@@ -262,7 +269,7 @@ class _Later(Generic[T]):
         try:
             outcome = self._done.get(timeout=_PATIENCE)
         except Empty:
-            raise AssertionError(f"a call was still waiting after {_PATIENCE:g} s") from None
+            raise AssertionError(f"a call was still blocked after {_PATIENCE:g} s") from None
         if isinstance(outcome, BaseException):
             raise outcome
         return outcome
@@ -279,18 +286,18 @@ SNAPSHOT_PROMISES: tuple[Callable[[_Pair], None], ...] = (
     close_ends_snapshots,
     closing_the_sender_ends_snapshots,
 )
-"""For transports that send snapshots at all: those that override ``install_snapshot``."""
+"""Contracts that apply only to transports that override ``install_snapshot``."""
 
 
 def a_peer_that_closes_breaks_its_pipelines(pair: _Pair) -> None:
-    """on_error is called once when the peer goes away; then send() raises TransportError."""
+    """When the peer closes, on_error is called exactly once, and send() then raises TransportError."""
     handler = pair.serve(pair.appended)
     stream = _Stream(pair)
     stream.send(pair.append(1))
-    assert isinstance(stream.next("the answer"), AppendEntriesResponse)
+    assert isinstance(stream.next("the response"), AppendEntriesResponse)
     handler.next("the request")
     _soon(pair.b.close)
-    # Idle streams of some transports learn of it only when they send.
+    # Some transports detect the failure of an idle pipeline only on the next send.
     with suppress(TransportError):
         stream.send(pair.append(2))
     stream.expect_error("when the peer closed")
@@ -299,22 +306,22 @@ def a_peer_that_closes_breaks_its_pipelines(pair: _Pair) -> None:
 
 
 def a_closed_pipeline_is_closed(pair: _Pair) -> None:
-    """AppendPipeline.close() may be called twice; then send() raises TransportError; a new one works."""
+    """AppendPipeline.close() is idempotent and makes send() raise TransportError. A new pipeline still works."""
     pair.serve(pair.appended)
     stream = _Stream(pair)
     stream.send(pair.append(1))
-    stream.next("the answer")
+    stream.next("the response")
     _soon(stream.pipeline.close)
     _soon(stream.pipeline.close)
     _expect_transport_error(lambda: stream.send(pair.append(2)), "send() on a closed pipeline")
     again = _Stream(pair)
     again.send(pair.append(3))
-    answer = again.next("the answer on a new pipeline")
-    assert answer == pair.appended(pair.append(3)), f"{answer} on a new pipeline"
+    answer = again.next("the response on a new pipeline")
+    assert answer == pair.appended(pair.append(3)), f"unexpected response on a new pipeline: {answer}"
 
 
 def close_wakes_callers(pair: _Pair) -> None:
-    """close() fails the calls in flight with TransportError at once, long before their deadlines."""
+    """close() immediately fails calls in flight with TransportError, without waiting for their timeouts."""
     handler = pair.serve(None)
     waiting = [_Later(lambda: pair.a.call(pair.peer, pair.vote_request(), 600.0)) for _ in range(3)]
     for _ in waiting:
@@ -325,7 +332,7 @@ def close_wakes_callers(pair: _Pair) -> None:
 
 
 def close_breaks_pipelines(pair: _Pair) -> None:
-    """close() breaks the transport's own pipelines."""
+    """close() fails the pipelines that the transport has opened."""
     handler = pair.serve(None)
     stream = _Stream(pair)
     stream.send(pair.append(1))
@@ -336,7 +343,7 @@ def close_breaks_pipelines(pair: _Pair) -> None:
 
 
 def a_closed_transport_says_so(pair: _Pair) -> None:
-    """close() may be called twice, and before serve(); then call() and pipeline() raise TransportError."""
+    """close() is idempotent and may precede serve(). Afterward, call() and pipeline() raise TransportError."""
     for _ in range(2):
         _soon(pair.a.close)
     _expect_transport_error(lambda: pair.vote(1.0), "call() after close()")
@@ -346,7 +353,7 @@ def a_closed_transport_says_so(pair: _Pair) -> None:
 
 
 def a_forgotten_peer_can_be_called_again(pair: _Pair) -> None:
-    """forget() frees what was kept for a peer, known or not; a later call connects again."""
+    """forget() releases the resources for a peer and accepts unknown peers. A later call reconnects."""
     pair.serve(lambda request: pair.granted())
     _soon(lambda: pair.a.forget(pair.peer))
     assert pair.vote() == pair.granted()
@@ -356,7 +363,7 @@ def a_forgotten_peer_can_be_called_again(pair: _Pair) -> None:
 
 
 def close_ends_every_thread(pair: _Pair) -> None:
-    """After close() no thread is left that was not there before, whatever was going on."""
+    """close() stops every thread that the transport started, even with calls and pipelines in flight."""
     handler = pair.serve(lambda request: pair.granted() if isinstance(request, RequestVoteRequest) else None)
     pair.vote()
     streams = [_Stream(pair) for _ in range(2)]
@@ -369,4 +376,6 @@ def close_ends_every_thread(pair: _Pair) -> None:
     with suppress(Exception):
         caller.result()
 
-    _eventually(lambda: not pair.threads_left(), f"threads are left after close(): {pair.threads_left()}")
+    _eventually(
+        lambda: not pair.threads_left(), f"threads still running after close(): {pair.threads_left()}"
+    )

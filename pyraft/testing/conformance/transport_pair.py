@@ -1,4 +1,4 @@
-"""Two transports that talk, for the checks of what every one promises."""
+"""A pair of connected transports and other fixtures for ``check_transport``."""
 
 from __future__ import annotations
 
@@ -31,17 +31,20 @@ _OnSnapshot = Callable[[InstallSnapshotRequest, SnapshotSource], InstallSnapshot
 T = TypeVar("T")
 
 _PATIENCE = 10.0
-"""Seconds after which something that should have happened counts as never."""
+"""Seconds to wait for an expected event before the check fails."""
 _SHORT = 0.2
 
 
 class _Handler:
-    """The server behind a transport under test: answers by a function, or keeps the request."""
+    """The RPC handler behind a transport under test.
+
+    It records every request, and responds immediately if the given function returns a response.
+    """
 
     def __init__(self, answer: Callable[[Request], Response | RaftError | None] | None) -> None:
         self._answer = answer
         self.received: SimpleQueue[IncomingRpc] = SimpleQueue()
-        self.on_snapshot: _OnSnapshot = lambda request, source: TransportError("no snapshot expected here")
+        self.on_snapshot: _OnSnapshot = lambda request, source: TransportError("unexpected snapshot")
 
     def receive(self, rpc: IncomingRpc) -> None:
         answer = None if self._answer is None else self._answer(rpc.request)
@@ -62,7 +65,7 @@ class _Handler:
 
 
 class _Pair:
-    """Two transports; ``a`` calls, ``b`` serves."""
+    """Two transports under test: ``a`` sends requests and ``b`` serves them."""
 
     def __init__(self, make_pair: MakePair) -> None:
         self.threads_before = set(threading.enumerate())
@@ -72,7 +75,7 @@ class _Pair:
         self.header = RpcHeader("a", self.a.local_address)
         self.reply_header = RpcHeader("b", self.b.local_address)
         self.sends_snapshots = type(self.a).install_snapshot is not Transport.install_snapshot
-        self.sources: list[_Bytes] = []  # what snapshots are read from
+        self.sources: list[_Bytes] = []  # the sources of the snapshots sent so far
 
     def serve(self, answer: Callable[[Request], Response | RaftError | None] | None) -> _Handler:
         handler = _Handler(answer)
@@ -93,7 +96,7 @@ class _Pair:
         return AppendEntriesRequest(self.header, 7, number, 7, entries, 1)
 
     def appended(self, request: Request) -> AppendEntriesResponse:
-        assert isinstance(request, AppendEntriesRequest), f"{request} on the pipeline"
+        assert isinstance(request, AppendEntriesRequest), f"unexpected request on the pipeline: {request}"
         return AppendEntriesResponse(self.reply_header, 7, request.prev_log_entry, True)
 
     def threads_left(self) -> list[str]:
@@ -101,16 +104,16 @@ class _Pair:
         return sorted(thread.name for thread in new if thread.name != "check-transport")
 
     def close(self) -> None:
-        for source in self.sources:  # a transport that goes on for ever must not do so after the check
+        for source in self.sources:  # stop any transport that would otherwise keep sending after the check
             source.end()
         for transport in (self.a, self.b):
-            # Whether close() works is a promise of its own; here it only cleans up.
+            # This is only cleanup. Separate contracts check close().
             with suppress(Exception, AssertionError):
                 _soon(transport.close)
 
 
 class _Stream:
-    """A pipeline under test, and everything that it has called."""
+    """A pipeline under test, with a queue of the responses and errors passed to its callbacks."""
 
     def __init__(self, pair: _Pair) -> None:
         self.events: SimpleQueue[AppendEntriesResponse | RaftError] = SimpleQueue()
@@ -125,19 +128,19 @@ class _Stream:
         try:
             return self.events.get(timeout=_PATIENCE)
         except Empty:
-            raise AssertionError(f"{what} never came") from None
+            raise AssertionError(f"timed out waiting for {what}") from None
 
     def expect_error(self, when: str) -> None:
         event = self.next(f"on_error {when}")
-        assert isinstance(event, RaftError), f"on_reply({event}) {when}: expected on_error"
+        assert isinstance(event, RaftError), f"expected on_error {when}, got on_reply({event})"
 
     def expect_nothing(self, when: str) -> None:
         with suppress(Empty):
-            raise AssertionError(f"{self.events.get(timeout=_SHORT)!r} was delivered {when}")
+            raise AssertionError(f"{self.events.get(timeout=_SHORT)!r} was unexpectedly delivered {when}")
 
 
 def _soon(function: Callable[[], T], timeout: float = 0.0) -> T:
-    """What ``function`` returns or raises; an AssertionError if it does neither in time."""
+    """Call ``function`` on another thread and return its result. Raise AssertionError if it hangs."""
     outcome: SimpleQueue[Callable[[], T]] = SimpleQueue()
 
     def run() -> None:
@@ -168,14 +171,14 @@ def _expect_transport_error(function: Callable[[], object], when: str) -> Transp
     except AssertionError:
         raise
     except BaseException as error:
-        raise AssertionError(f"{when}: {error!r} instead of a TransportError") from error
-    raise AssertionError(f"{when}: {result!r} instead of a TransportError")
+        raise AssertionError(f"{when}: expected a TransportError, got {error!r}") from error
+    raise AssertionError(f"{when}: expected a TransportError, but the call returned {result!r}")
 
 
 def _eventually(condition: Callable[[], bool], what: str) -> None:
     deadline = time.monotonic() + _PATIENCE
     while not condition():
-        assert time.monotonic() < deadline, f"{what}, even after {_PATIENCE:g} s"
+        assert time.monotonic() < deadline, f"{what} (waited {_PATIENCE:g} s)"
         time.sleep(0.002)
 
 
@@ -184,7 +187,10 @@ def _entries(count: int, size: int = 5) -> list[Log]:
 
 
 class _Bytes(RawIOBase):
-    """``size`` bytes that need no memory, in short reads; raises ``error`` after ``end_at`` of them."""
+    """A stream of ``size`` generated bytes that returns short reads.
+
+    If ``end_at`` is given, the stream stops at that offset and raises ``error``, if there is one.
+    """
 
     def __init__(self, size: int, end_at: int | None = None, error: Exception | None = None) -> None:
         self.position = 0
@@ -200,11 +206,13 @@ class _Bytes(RawIOBase):
         return data
 
     def end(self) -> None:
-        self._error, self._end = OSError("the check is over"), 0
+        self._error, self._end = OSError("the check has finished"), 0
 
 
 def _pattern(start: int, count: int) -> bytes:
-    """Bytes that are different wherever two pieces could be exchanged."""
+    """Return ``count`` bytes, from offset ``start``, of a non-repeating pattern that reveals reordered
+    chunks.
+    """
     first, last = start // 8, (start + count) // 8 + 1
     numbers = b"".join(number.to_bytes(8, "big") for number in range(first, last))
     return numbers[start % 8 : start % 8 + count]

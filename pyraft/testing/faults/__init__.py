@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated cluster, each kind a small class; ``fault_mix`` draws from them."""
+"""Faults that can be injected into a simulated cluster. ``fault_mix`` draws a random selection of them."""
 
 from __future__ import annotations
 

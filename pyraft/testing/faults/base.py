@@ -1,8 +1,8 @@
-"""What goes wrong in a simulated cluster: each kind a small class, the mix drawn from the seed.
+"""The ``Fault`` base class and helpers shared by all faults.
 
-A fault *strikes* every so often, lasts a while, and *relents*.  Both are means of exponential
-distributions, in virtual seconds.  Each strike draws from a stream of random numbers of its own, so
-leaving one out changes nothing that is drawn for the others.
+A fault is injected (``strike``), stays active for a while, and is then healed (``relent``). The interval
+between injections and their duration are exponentially distributed, with means given in virtual seconds. Each
+injection has its own random stream, so omitting one does not change the random choices of the others.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from ..cluster import SimCluster, SimServer
 
 
 class _Switch:
-    """Lets a thread of a fault know when to end."""
+    """A flag that signals a fault's background thread to stop."""
 
     def __init__(self) -> None:
         self.on = True
 
 
 def any_server(cluster: SimCluster, rng: random.Random) -> SimServer:
-    """Any server; the leader more often, because there it hurts most."""
+    """Return a random server, with a bias toward the leader because faults there have the most impact."""
     leader = cluster.current_leader()
     if leader is not None and rng.random() < 0.4:
         return leader

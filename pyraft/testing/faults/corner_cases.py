@@ -1,4 +1,8 @@
-"""Faults for what the others seldom bring about: crowds of readers, servers that hear nobody, short moments."""
+"""Faults for corner cases that the other faults rarely reach.
+
+These include many concurrent readers, one-way partitions of any server, and crashes within very short
+windows.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ _HANDS_OVER_WITHIN = 4.0  # virtual seconds
 
 
 class Crowd(Reads):
-    """Many read at once while the answers of the leader take long, and writes go on."""
+    """Many clients read concurrently while one server's outgoing links are slow and writes continue."""
 
     name = "crowd"
     most = 8
@@ -47,7 +51,7 @@ class Crowd(Reads):
 
 
 class Deaf(Fault):
-    """A server of any role speaks, and hears nobody."""
+    """A one-way partition: a server in any role can send messages but receives none."""
 
     name = "deaf"
 
@@ -61,7 +65,7 @@ class Deaf(Fault):
 
 
 class CrashAfterSnapshot(Adversary):
-    """A server that lags gets a snapshot, and dies as soon as that is durable: its old log is still there."""
+    """A lagging server crashes as soon as a received snapshot is durable, while it still has its old log."""
 
     name = "crash after snapshot"
 
@@ -90,7 +94,9 @@ class CrashAfterSnapshot(Adversary):
 
 
 class CrashBetweenSteps(Adversary):
-    """A server dies between two durable steps that belong together, mostly where no run of this one has stopped yet."""
+    """A server crashes between two related durable writes, preferably in a window not yet covered in this
+    run.
+    """
 
     name = "crash between steps"
 
@@ -107,7 +113,10 @@ class CrashBetweenSteps(Adversary):
 
     @staticmethod
     def _that_stands_between(cluster: SimCluster, is_eager: bool) -> SimServer | None:
-        """A server whose disk writes the second step; where that was hit before, only if ``is_eager``."""
+        """Return a server whose disk is performing the second of two related writes, or None.
+
+        Windows that this run has already covered count only if ``is_eager`` is true.
+        """
         judge = cluster.judge
         for server in cluster.servers.values():
             if server.is_up and (server.disk.in_flight is not None or server.disk.closing):
@@ -118,12 +127,12 @@ class CrashBetweenSteps(Adversary):
 
 
 class LateOrders(LateEntries):
-    """An order to stand arrives once more, when the leader that gave it leads a later term."""
+    """A TimeoutNow request is delivered again while its sender is the leader of a later term."""
 
     name = "late orders"
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
-        """As ``NetworkWatcher``."""
+        """Record TimeoutNow requests for redelivery. Part of the ``NetworkWatcher`` protocol."""
         if isinstance(request, TimeoutNowRequest):
             self._sent.append((src, dst, request))
             del self._sent[: -self._KEPT]

@@ -1,4 +1,4 @@
-"""Faults of simulated disks: slow, full, lost, damaged, or lying."""
+"""Disk faults: slow, full, lost and corrupt disks, and disks that do not honor fsync."""
 
 from __future__ import annotations
 
@@ -17,11 +17,8 @@ if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
 
 
-# ── disks ──
-
-
 class SlowDisk(Fault):
-    """The commits of a server take long, some longer than an election timeout."""
+    """A server's disk commits are slow, sometimes slower than an election timeout."""
 
     name = "slow disk"
 
@@ -41,7 +38,7 @@ class SlowDisk(Fault):
 
 
 class FailingDisk(Fault):
-    """A server's disk is full, or answers EIO with unknown outcome; the server is restarted later."""
+    """A server's disk is full or fails with EIO, leaving the outcome unknown. The server is restarted later."""
 
     name = "failing disk"
 
@@ -60,15 +57,16 @@ class FailingDisk(Fault):
 
 
 def _may_lose_a_disk(cluster: SimCluster) -> bool:
-    """Whether the others can do without the disk of any one server."""
+    """Return whether the cluster can survive the loss of any single server's disk."""
     servers, judge = list(cluster.servers.values()), cluster.judge
     return len(servers) >= 3 and all(map(judge.holds_its_past, servers)) and judge.may_lose_one()
 
 
 class LostDisk(Fault):
-    """A server's disk is damaged, truncated or replaced by an empty one; never more than one at a time.
+    """A server's disk is corrupted, truncated or replaced with an empty one.
 
-    It comes back by asking the others, and does not vote before it has caught up.
+    At most one disk is affected at a time. The server rejoins by querying its peers and does not vote until
+    it has caught up.
     """
 
     name = "lost disk"
@@ -99,7 +97,7 @@ class LostDisk(Fault):
 
 
 class DamagedSnapshot(Fault):
-    """The newest snapshot of a server cannot be read any more; never on more than one server at a time."""
+    """A server's newest snapshot becomes unreadable. At most one server is affected at a time."""
 
     name = "damaged snapshot"
 
@@ -119,7 +117,7 @@ class DamagedSnapshot(Fault):
 
 
 class AskForSnapshot(Fault):
-    """Somebody asks a server for a snapshot, or for a backup, at any moment."""
+    """The application requests a snapshot or a backup from a server at a random time."""
 
     name = "ask for snapshot"
 
@@ -131,7 +129,10 @@ class AskForSnapshot(Fault):
 
 
 def ask_for_snapshot(cluster: SimCluster, server: SimServer, as_backup: bool = False) -> None:
-    """Let the server's own program ask for a snapshot, if it can; does not wait."""
+    """Request a snapshot or backup from an application thread on ``server``, without waiting for the result.
+
+    The call does nothing if the server is down or frozen.
+    """
     raft = server.raft
     if raft is not None and server.is_up and not server.is_frozen:
         cluster.scheduler.spawn(
@@ -145,7 +146,7 @@ def _ask(cluster: SimCluster, raft: Raft, as_backup: bool) -> None:
     try:
         meta = (raft.backup(file) if as_backup else raft.snapshot()).result(10.0)
     except (RaftError, TimeoutError):
-        return  # nothing new, or the server is stopping
+        return  # nothing new to snapshot, or the server is shutting down
     cluster.judge.check_snapshot(raft, applied, meta.index)
     if as_backup:
         file.seek(0)
@@ -153,11 +154,11 @@ def _ask(cluster: SimCluster, raft: Raft, as_backup: bool) -> None:
         cluster.judge.scout.reached("backup written")
 
 
-# ── experiments: disks that lie about what is durable; the judges must catch each ──
+# Experiments: disks that falsely report writes as durable. The checkers must detect each of them.
 
 
 class _LyingDisks(CrashAll):
-    """All disks call commits durable that are not, and all servers lose power now and then."""
+    """All disks acknowledge commits that are not durable, and all servers periodically lose power."""
 
     sync: ClassVar[Sync]
 
@@ -167,14 +168,20 @@ class _LyingDisks(CrashAll):
 
 
 class NoMetaSync(_LyingDisks):
-    """As LMDB with ``metasync=False``: a power loss may undo the last commit.  Not in the drawn mix."""
+    """A power loss may undo the last commit, as with LMDB's ``metasync=False``.
+
+    This fault is never part of a random mix.
+    """
 
     name = "no meta sync"
     sync = Sync.NO_META
 
 
 class NoSync(_LyingDisks):
-    """As LMDB with ``sync=False``: a power loss may undo the last few commits.  Not in the drawn mix."""
+    """A power loss may undo the last few commits, as with LMDB's ``sync=False``.
+
+    This fault is never part of a random mix.
+    """
 
     name = "no sync"
     sync = Sync.NONE

@@ -1,4 +1,4 @@
-"""Faults that wait for an election: who is asked just then, and whose votes come late."""
+"""Targeted faults around elections: delayed votes, and reads sent to a new or a former leader."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from ...raft import Raft
     from ..cluster import SimCluster, SimServer
 
-_PATIENCE = 4.0  # virtual seconds that a reader waits for an answer
+_PATIENCE = 4.0  # virtual seconds that a reader waits for a response
 
 
 class LateVotes(Adversary):
-    """Votes reach a candidate when it stands for election once more, and nobody hears it then."""
+    """Votes reach a candidate only after it has started another election and has been partitioned."""
 
     name = "late votes"
 
@@ -46,7 +46,7 @@ class LateVotes(Adversary):
 
 
 def _stands(server: SimServer, after_term: int) -> bool:
-    """Whether its vote for itself in a term above ``after_term`` is durable, and it has not won."""
+    """Return whether the server is a candidate with a durable vote for itself in a term above ``after_term``."""
     raft = server.raft
     if raft is None or not server.is_up or raft.state is not RaftState.CANDIDATE:
         return False
@@ -55,7 +55,9 @@ def _stands(server: SimServer, after_term: int) -> bool:
 
 
 class AskNewLeader(Adversary):
-    """A leader dies when only it knows what is committed; its successor is asked for reads as it begins."""
+    """The leader crashes before its followers learn the commit index, and its successor immediately gets
+    reads.
+    """
 
     name = "ask new leader"
 
@@ -65,7 +67,7 @@ class AskNewLeader(Adversary):
         if not plot.wait(lambda: leads(old) and _knows_more(old, others), 1.0, look_every=1e-4):
             return
         plot.crash(old, power_loss=rng.random() < 0.3)
-        for one in others:  # entries take long, and heartbeats do not
+        for one in others:  # delays entries but not heartbeats
             cluster.slow_disk(one, rng.choice([0.0, 0.005, 0.02]))
         new = plot.wait(lambda: _leader_after(others, term), 8.0, look_every=1e-4)
         if new is not None:
@@ -79,7 +81,7 @@ class AskNewLeader(Adversary):
         plot.pause(rng.choice([0.1, 0.5]))
 
     def await_moment(self, plot: Plot, new: SimServer) -> None:
-        """Wait until the new leader is to be asked: at once."""
+        """Wait for the right time to send reads to the new leader. By default, return immediately."""
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():
@@ -87,13 +89,13 @@ class AskNewLeader(Adversary):
 
 
 def _knows_more(leader: SimServer, others: list[SimServer]) -> bool:
-    """Whether the leader has committed what none of the others knows as committed."""
+    """Return whether the leader's commit index is higher than that of every other server."""
     commit = leader.raft.commit_index if leader.raft is not None else 0
     return all(one.raft is None or one.raft.commit_index < commit for one in others)
 
 
 class AskFormerLeader(Adversary):
-    """A leader hands over and is cut off; it is asked when its successor has committed something."""
+    """A leader is partitioned during a leadership transfer and gets reads after its successor has committed."""
 
     name = "ask former leader"
 
@@ -133,14 +135,14 @@ def _is_candidate(server: SimServer, term: int) -> bool:
 
 
 def _has_begun(server: SimServer, term: int) -> bool:
-    """Whether it leads a term above ``term``, and has committed an entry of it."""
+    """Return whether the server leads a term above ``term`` and has committed an entry from such a term."""
     return (
         leads(server, term) and server.raft is not None and _term_at(server, server.raft.commit_index) > term
     )
 
 
 def _ask_all(cluster: SimCluster, server: SimServer, name: str, times: int) -> None:
-    """Let readers ask ``server``, each on a thread of its own."""
+    """Send ``times`` read index and leader verification requests to ``server``, each from its own thread."""
     for kind, question in [(Kind.READ, _read), (Kind.VERIFY, _verify)] * times:
         work = partial(ask, cluster, server, kind, question, _PATIENCE)
         cluster.askers.append(cluster.scheduler.spawn(name, lambda work=work: _drop(work())))  # type: ignore[misc]

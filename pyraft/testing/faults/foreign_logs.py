@@ -1,4 +1,4 @@
-"""Servers that come with a log which is not the cluster's, and operators who add them."""
+"""Faults in which an operator adds a server whose log does not belong to this cluster."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
 
 _FEWEST_ENTRIES = 4
-_PATIENCE = 4.0  # virtual seconds that an operator waits for an answer
+_PATIENCE = 4.0  # virtual seconds that an operator waits for a response
 
 
 class _ForeignLog(Fault):
-    """A new server comes with such a log, is added, refused, and gets an empty disk in the end."""
+    """A new server starts with a foreign log, is rejected when added, and finally gets an empty disk."""
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         self._stranger: SimServer | None = None
         self._is_there = False
-        self._asking = 0  # operators who may yet have it added
+        self._asking = 0  # number of requests to add the server that are still in flight
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         committed = cluster.judge.committed
@@ -38,7 +38,7 @@ class _ForeignLog(Fault):
             self._stranger = cluster.add_server()
         server = self._stranger
         if self._asking or not cluster.judge.roster.is_forgotten(server.id):
-            return  # it has got an empty disk and joined: the cluster counts on what it holds
+            return  # The server may have joined with an empty disk, so the cluster may depend on its data.
         logs = self.log_for(server, committed[1 : rng.randint(_FEWEST_ENTRIES, len(committed) - 1) + 1], rng)
         if logs is None:
             return
@@ -68,17 +68,21 @@ class _ForeignLog(Fault):
         self._asking -= 1
 
     def log_for(self, server: SimServer, committed: list[Log], rng: random.Random) -> list[Log] | None:
-        """What is on its disk, made of the first entries of ours; None if that cannot be done."""
+        """Build the server's foreign log from a prefix of the committed log. Return None if that is
+        impossible.
+        """
         raise NotImplementedError
 
 
 class OtherClustersDisk(_ForeignLog):
-    """A server was tried alone: its log has the same indexes and terms, and is another one from the start."""
+    """A server comes from another cluster: its log has the same indexes and terms but a different first
+    entry.
+    """
 
     name = "other cluster's disk"
 
     def log_for(self, server: SimServer, committed: list[Log], rng: random.Random) -> list[Log] | None:
-        # The other one is gone, so that nobody takes this server for a leader, or reads there.
+        # The second voter does not exist, so this server can never become leader or serve reads.
         members = Configuration((Server(server.id, server.address), Server("gone", "gone:7000")))
         first = Log(1, committed[0].term, LogType.CONFIGURATION, encode_configuration(members))
         return [
@@ -88,12 +92,14 @@ class OtherClustersDisk(_ForeignLog):
 
 
 class DifferingEntry(_ForeignLog):
-    """A bit of an old entry differs, and its checksum on the disk fits."""
+    """One bit of an old entry differs from the cluster's log, and the checksum on disk matches the changed
+    entry.
+    """
 
     name = "differing entry"
 
     def log_for(self, server: SimServer, committed: list[Log], rng: random.Random) -> list[Log] | None:
-        # Up to a power of two, where every log remembers its checksum even when its entries are gone.
+        # Stop at a power-of-two index, where every server retains the log checksum even after compaction.
         end = 1 << len(committed).bit_length() - 1
         commands = [log for log in committed[:end] if log.type is LogType.COMMAND and log.data]
         if not commands:
@@ -110,5 +116,5 @@ def _barrier(log: Log) -> Log:
 
 
 def _is_whole(committed: list[Log]) -> bool:
-    """Whether every entry is there: a state from outside leaves a gap."""
+    """Return whether the committed log has no gaps. A user restore leaves one."""
     return committed[-1].index == len(committed) - 1

@@ -1,7 +1,7 @@
-"""Faults for leaders that answer reads by their lease: another is elected as early as can be, and the old one is asked.
+"""Targeted faults for lease reads: a new leader is elected as early as possible, and the old one gets reads.
 
-Each goes one way round a promise of the voters: by a restart, a machine that sleeps, a server that stands by itself, or
-one that was told to stand long ago.
+Each fault tries a different way to bypass the voters' lease grants: a restart, a suspended machine, a forced
+campaign, or a delayed TimeoutNow request.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ _PATIENCE = 4.0  # virtual seconds
 
 
 class LeaseTrap(Adversary):
-    """What they have in common."""
+    """The base class of faults that try to make a leader serve a stale lease read."""
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():
             cluster.thaw(server)
 
     def ask_once_replaced(self, plot: Plot, old: SimServer, others: list[SimServer], seconds: float) -> None:
-        """Ask the old leader as soon as another one has committed something."""
+        """Send reads to the old leader as soon as a new leader has committed an entry, or after ``seconds``."""
         term = _term(old)
         plot.note("waits for another leader", self.name, old.id)
         plot.wait(lambda: any([_has_begun(one, term) for one in others]), seconds, look_every=1e-4)
@@ -43,7 +43,7 @@ class LeaseTrap(Adversary):
 
 
 class RestartedVoters(LeaseTrap):
-    """Voters restart right after they heard their leader, and one of them is asked to stand."""
+    """The voters restart right after a message from the leader, and one of them is forced to campaign."""
 
     name = "restarted voters"
 
@@ -62,7 +62,7 @@ class RestartedVoters(LeaseTrap):
 
 
 class StandsByItself(LeaseTrap):
-    """A server that has just heard its leader is asked to stand, and those who have missed it vote for it."""
+    """A server that was just in contact with the leader campaigns, and voters that lost contact elect it."""
 
     name = "stands by itself"
 
@@ -79,7 +79,10 @@ class StandsByItself(LeaseTrap):
 
 
 class SleepingLeader(LeaseTrap):
-    """The leader's machine sleeps until another one leads: its clock has stood still, and readers wake first."""
+    """The leader's machine is suspended until another server leads.
+
+    The leader's clock does not advance in the meantime, and its readers are the first threads to resume.
+    """
 
     name = "sleeping leader"
 
@@ -94,13 +97,15 @@ class SleepingLeader(LeaseTrap):
         _ask_all(cluster, old, self.name, 2)
         plot.pause(0.001)
         if old.is_frozen:
-            old.clock.sleep(old.frozen_clock)  # since then, for others may have woken it for a moment
+            # Use the clock value saved when the server froze, because another fault may have thawed it
+            # briefly.
+            old.clock.sleep(old.frozen_clock)
             cluster.thaw(old)
         plot.pause(rng.choice([0.05, 0.5]))
 
 
 class StuckLeader(LeaseTrap):
-    """The leader's main thread stands still, as in a write, and only a minority hears it; readers go on asking it."""
+    """The leader keeps getting reads while its main thread is blocked and it can reach only a minority."""
 
     name = "stuck leader"
 
@@ -117,7 +122,9 @@ class StuckLeader(LeaseTrap):
 
 
 class AskPromisedLeader(AskNewLeader):
-    """A new leader is asked when voters have promised, and may not have what they acknowledged to the one before."""
+    """A new leader gets reads as soon as it has a lease grant, possibly before it has applied earlier
+    commits.
+    """
 
     name = "ask promised leader"
 
@@ -128,7 +135,7 @@ class AskPromisedLeader(AskNewLeader):
 
 
 class HeldReaders(AskNewLeader):
-    """Who asks a new leader is held between two of its looks, while the leader commits for the first time."""
+    """A new leader's readers are delayed after each clock read while the leader commits its first entry."""
 
     name = "held readers"
 
@@ -148,7 +155,9 @@ class HeldReaders(AskNewLeader):
 
 
 class LateTransfer(LeaseTrap):
-    """Who is to lead next is told so when the leader has given that up, and is cut off."""
+    """A TimeoutNow request arrives after the leader has abandoned the transfer. The leader is then
+    partitioned.
+    """
 
     name = "late transfer"
 
@@ -173,7 +182,10 @@ class LateTransfer(LeaseTrap):
 
 
 def _leave_alone(plot: Plot, leader: SimServer, *servers: SimServer) -> None:
-    """Cut ``servers`` off from the leader only, until they miss it; most do not stand yet."""
+    """Partition ``servers`` from the leader only, and wait until they have lost contact with it.
+
+    Most of them have not started an election yet when the call returns.
+    """
     cluster = plot.cluster
     plot.cut(links_between(cluster, servers, [leader]) + links_between(cluster, [leader], servers))
     plot.pause(cluster.config.heartbeat_timeout * 1.05)

@@ -1,8 +1,8 @@
-"""Faults that ask for what operators and readers ask for: changes of members, transfers, reads.
+"""Faults that act as operators and readers: membership changes, leadership transfers and reads.
 
-Each strike sets some askers to work, threads that go on until the fault relents.
-
-Faults that take votes away and then cut the leader off with those whose word does not count.
+Each injection of a ``RequestFault`` starts threads that send requests until the fault is healed. The targeted
+faults in this module send requests to a deposed leader, or demote voters and then partition the leader
+together with the non-voters.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from ...raft import Raft
     from ..cluster import SimCluster, SimServer
 
-_MORE_SERVERS = 3  # that churn adds at most
-_PATIENCE = 4.0  # virtual seconds that an operator waits for an answer
+_MORE_SERVERS = 3  # maximum number of servers that Churn adds
+_PATIENCE = 4.0  # virtual seconds that an operator waits for a response
 
 
 class _Shift:
-    """What the askers of one strike share."""
+    """The state shared by the threads of one injection."""
 
     def __init__(self, cluster: SimCluster, rng: random.Random) -> None:
         self.cluster = cluster
@@ -42,10 +42,10 @@ class _Shift:
 
 
 class Askers(Fault):
-    """A fault whose strike sets askers to work."""
+    """The base class of faults whose injections start threads that repeatedly send requests."""
 
     most = 2
-    paces: tuple[float, ...] = (0.05, 0.3, 1.0)  # mean seconds between two questions
+    paces: tuple[float, ...] = (0.05, 0.3, 1.0)  # possible mean intervals between requests, in seconds
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         self._shift = _Shift(cluster, rng)
@@ -73,11 +73,11 @@ class Askers(Fault):
 
     @abstractmethod
     def ask_once(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
-        """Ask for one thing and wait for the answer; on the thread of the asker called ``name``."""
+        """Send one request and wait for the response. Runs on the thread called ``name``."""
 
 
 def _any_target(cluster: SimCluster, rng: random.Random) -> SimServer:
-    """The leader mostly, or any server."""
+    """Return the leader most of the time, and a random server otherwise."""
     leader = cluster.current_leader()
     if leader is not None and rng.random() < 0.85:
         return leader
@@ -85,15 +85,15 @@ def _any_target(cluster: SimCluster, rng: random.Random) -> SimServer:
 
 
 def forces_change(cluster: SimCluster) -> bool:
-    """Decide whether an operator skips the quorum check.  Raft must stay safe either way."""
+    """Decide whether an operator skips the quorum check. Raft must stay safe either way."""
     return cluster.scheduler.fresh_random("force").random() < 0.5
 
 
 class Churn(Askers):
-    """Operators change who is a member, also in ways that are not allowed.
+    """Operators change the cluster's membership, sometimes with invalid requests.
 
-    Servers are added, promoted, demoted, removed, moved to other addresses, and added again, with
-    their old disk or an empty one.
+    Servers are added, promoted, demoted, removed, moved to other addresses, and added again with either their
+    old disk or an empty one.
     """
 
     name = "churn"
@@ -101,8 +101,8 @@ class Churn(Askers):
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         super().begin(cluster, rng)
         self._most_servers = len(cluster.servers) + _MORE_SERVERS
-        self._asked: dict[str, int] = {}  # server -> how many changes of it may yet be on their way
-        self._looked = [0]  # at which configurations operators have looked
+        self._asked: dict[str, int] = {}  # server ID -> number of changes that may still be in flight
+        self._looked = [0]  # indexes of the configurations that operators have read
 
     def ask_once(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
         members = cluster.judge.members
@@ -119,7 +119,7 @@ class Churn(Askers):
             cluster, members, rng
         )
 
-    # -- what an operator does ---------------------------------------------------------------------
+    # Operator actions
 
     def _add_new(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
         self._add(cluster, cluster.add_server(), rng)
@@ -136,7 +136,7 @@ class Churn(Askers):
         self._add(cluster, server, rng)
 
     def _may_renew(self, cluster: SimCluster, server: SimServer) -> bool:
-        """Whether nobody counts on what the server held, nor will because of what is on its way."""
+        """Return whether the server's disk can be wiped: no server depends on it, and no change is in flight."""
         if server.is_frozen or self._asked.get(server.id):
             return False
         return cluster.judge.roster.is_forgotten(server.id)
@@ -178,7 +178,7 @@ class Churn(Askers):
         return rng.choice(members.voters).id
 
     def _move(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
-        """A member's machine gets another address; then the others are told."""
+        """Restart a member at a different address, then report the new address to the cluster."""
         server = cluster.servers[rng.choice(members.servers).id]
         if server.is_frozen or not server.is_up:
             return
@@ -187,7 +187,7 @@ class Churn(Askers):
         cluster.scheduler.note("move", server.id, server.address)
         cluster.revive(server)
         id, address = server.id, server.address
-        for _ in range(5):  # until somebody hears of it the others cannot reach it
+        for _ in range(5):  # retry, because the member is unreachable until the change succeeds
             reply = self._change(
                 cluster, rng, id, lambda raft, prev, s: raft.add_nonvoter(id, address, prev, s)
             )
@@ -214,10 +214,14 @@ class Churn(Askers):
         change: Callable[[Raft, int, float], Any],
         upon: int | None = None,
     ) -> Reply:
-        """Ask for a change of the server ``id``, to be made only while configuration ``upon`` is in force."""
-        decides_upon = rng.random() < 0.3  # the configuration that it has looked at
+        """Request a membership change for server ``id`` and wait for the result.
+
+        If ``expected_index`` is given, the change applies only while the configuration with that index is the
+        current one.
+        """
+        decides_upon = rng.random() < 0.3  # make the change conditional on a configuration read earlier
         seconds = rng.choice([0.1, 1.0, 3.0])
-        hands_over = rng.random() < 0.1  # and another operator has just asked for that
+        hands_over = rng.random() < 0.1  # another operator has just requested a leadership transfer
 
         def question(raft: Raft) -> Any:
             nonlocal upon
@@ -225,31 +229,34 @@ class Churn(Askers):
                 raft.leadership_transfer()
             if decides_upon:
                 self._looked.append(raft.get_configuration().index)
-            if upon is None:  # every other one took a while to decide
+            if upon is None:  # half of the operators act on an older read
                 upon = self._looked[-1 - len(self._looked) % 2] if decides_upon else 0
             return change(raft, upon, seconds)
 
         self._asked[id] = self._asked.get(id, 0) + 1
         reply = ask(cluster, _any_target(cluster, rng), Kind.CHANGE, question, _PATIENCE)
         if type(reply.error) is not TimeoutError:
-            self._asked[id] -= 1  # else it may be appended later, so this stays
+            self._asked[id] -= 1  # after a timeout the change may still be appended, so it stays counted
         if reply.error is None and upon:
             cluster.judge.check_follows(reply.future.index, upon)
         return reply
 
 
 def _add_twin(raft: Raft, of: str, seconds: float) -> Any:
-    """Ask for a server at an address that is taken, as long as that is so: it may be moved meanwhile."""
+    """Try to add a server at an address that is already in use.
+
+    The request is conditional on the current configuration, because the address may be freed in the meantime.
+    """
     found = raft.get_configuration()
     servers = found.configuration.servers
     if not servers:
-        raise TransportError("this server knows no address that is taken")
+        raise TransportError("cannot pick an address that is in use: this server has an empty configuration")
     taken = next((server for server in servers if server.id == of), servers[0])
     return raft.add_nonvoter("twin", taken.address, found.index, seconds)
 
 
 class Transfers(Askers):
-    """Operators hand leadership over, to anybody, and let servers stand for election."""
+    """Operators transfer leadership to random servers and force servers to campaign."""
 
     name = "transfers"
     paces = (0.1, 0.5, 2.0)
@@ -269,7 +276,7 @@ def _campaign(raft: Raft) -> Any:
 
 
 class Reads(Askers):
-    """Clients that ask any server for a read index, and then look at its state machine."""
+    """Clients request a read index from a random server and then read its state machine."""
 
     name = "reads"
     most = 3
@@ -286,7 +293,7 @@ class Reads(Askers):
         def look() -> str | None:
             return fsm.data.get(key) if isinstance(fsm, KvFsm) else None
 
-        if cluster.scheduler.fresh_random(self.name).random() < 0.3:  # the state machine's thread looks
+        if cluster.scheduler.fresh_random(self.name).random() < 0.3:  # read on the FSM thread
             reply = ask(cluster, server, Kind.LOOK, lambda raft: raft.read(look, seconds), _PATIENCE)
             reply.looked = reply.value
         else:
@@ -294,7 +301,7 @@ class Reads(Askers):
                 cluster, server, Kind.READ, lambda raft: raft.read_index(seconds), _PATIENCE, look=look
             )
             if reply.is_overtaken:
-                return  # the server cannot know when the caller reads: docs/how-to/read-consistently.md
+                return  # The server cannot know when the caller reads. See docs/how-to/read-consistently.md.
         if reply.error is None and isinstance(fsm, KvFsm):
             cluster.history.append(
                 Operation(name, key, ("get",), reply.looked, reply.asked_at, reply.looked_at)
@@ -306,7 +313,7 @@ def _verify(raft: Raft) -> Any:
 
 
 class AskAtThaw(ThawAtCommit):
-    """A leader freezes until another has committed something; its own readers are the first to go on."""
+    """The leader freezes until a new leader has committed an entry, and its readers are the first to resume."""
 
     name = "ask at thaw"
 
@@ -318,7 +325,7 @@ class AskAtThaw(ThawAtCommit):
         term = raft.term
         self._spawn(
             cluster, old, [(Kind.VERIFY, _verify)]
-        )  # its proof is on the way, and proves only this one
+        )  # the responses in flight confirm this request only, not later ones
         plot.pause(rng.choice([0.0, 0.001, 0.002]))
         cluster.freeze(old)
         others = _others(cluster, old)
@@ -337,12 +344,12 @@ class AskAtThaw(ThawAtCommit):
     def questions(
         self, cluster: SimCluster, old: SimServer, rng: random.Random
     ) -> list[tuple[Kind, Question]]:
-        """What is asked of ``old``, the leader that thaws."""
+        """Return the requests to send to ``old``, the former leader that is about to resume."""
         return [(Kind.READ, _read), (Kind.VERIFY, _verify)] * 2
 
 
 class ChangeAtThaw(AskAtThaw):
-    """As before; and operators ask it for changes of members, one of which says only where somebody is."""
+    """Like ``AskAtThaw``, but operators also request membership changes, one of which only sets an address."""
 
     name = "change at thaw"
 
@@ -371,7 +378,7 @@ def _read(raft: Raft) -> Any:
 
 
 def _give_votes_back(plot: Plot) -> None:
-    """Let every member vote again that can."""
+    """Try to promote every non-voting member back to voter."""
     cluster = plot.cluster
     for server in list(cluster.servers.values()):
         leader = _next_leader(plot)
@@ -382,7 +389,7 @@ def _give_votes_back(plot: Plot) -> None:
 
 
 class CutWithNonvoters(CutWithChange):
-    """A leader is left with servers that do not vote, more of them than of those it is cut off from."""
+    """The leader is partitioned together with enough non-voters to outnumber the voters on the other side."""
 
     name = "cut with nonvoters"
 
@@ -407,7 +414,7 @@ class CutWithNonvoters(CutWithChange):
 
     @staticmethod
     def _read(cluster: SimCluster, plot: Plot) -> None:
-        """Ask everybody who believes to lead."""
+        """Send a read to every server that considers itself the leader."""
         for server in cluster.servers.values():
             if leads(server):
                 work = partial(_ask, cluster, server, Kind.READ, _read)
@@ -415,7 +422,7 @@ class CutWithNonvoters(CutWithChange):
 
 
 class DemotesItself(CutWithChange):
-    """A leader gives its vote back, often while it reaches one too few of the others."""
+    """The leader demotes itself, often while it is one server short of a quorum of the remaining voters."""
 
     name = "demotes itself"
 

@@ -1,4 +1,4 @@
-"""Faults of the network between simulated servers."""
+"""Network faults: message loss, partitions and slow links between simulated servers."""
 
 from __future__ import annotations
 
@@ -16,16 +16,13 @@ if TYPE_CHECKING:
 def links_between(
     cluster: SimCluster, sources: Iterable[SimServer], targets: Iterable[SimServer]
 ) -> list[tuple[str, str]]:
-    """The links on which ``sources`` send to ``targets``, as ``SimNetwork.cut`` takes them."""
+    """Return the directed links from ``sources`` to ``targets``, in the form that ``SimNetwork.cut`` accepts."""
     targets = list(targets)
     return [(a.address, b.address) for a in sources for b in targets if a is not b]
 
 
-# ── network ──
-
-
 class BadNetwork(Fault):
-    """Messages are lost, doubled, overtaken, and delivered long after everything has changed."""
+    """Messages are lost, duplicated, reordered, or delivered after a long delay."""
 
     name = "bad network"
 
@@ -43,7 +40,7 @@ class BadNetwork(Fault):
 
 
 class Partition(Fault):
-    """Two or three groups that cannot reach each other, or links that lose one direction."""
+    """The cluster is split into two or three groups, or random links fail in one direction."""
 
     name = "partition"
 
@@ -67,7 +64,7 @@ class Partition(Fault):
 
 
 class FlappingPartition(Fault):
-    """A server is cut off and reached again, over and over, each time for a moment."""
+    """A server is repeatedly disconnected and reconnected at short intervals."""
 
     name = "flapping partition"
 
@@ -105,7 +102,7 @@ class FlappingPartition(Fault):
 
 
 class BridgePartition(Fault):
-    """Two halves that cannot reach each other, and one server that reaches both."""
+    """The cluster is split into two halves, with one server that can still reach both."""
 
     name = "bridge partition"
 
@@ -121,7 +118,7 @@ class BridgePartition(Fault):
 
 
 class HalfDeafLeader(Fault):
-    """The leader reaches nobody, or nobody reaches the leader: one direction of its links is lost."""
+    """A one-way partition of the leader: either its outgoing or its incoming messages are lost."""
 
     name = "half-deaf leader"
 
@@ -138,13 +135,13 @@ class HalfDeafLeader(Fault):
 
 
 class SlowLinks(Fault):
-    """Some links take much longer than others, often in one direction only, or all take too long for elections."""
+    """Some links are slow, often in one direction only, or all links are too slow for an election to finish."""
 
     name = "slow links"
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         kind = rng.random()
-        if kind > 0.75:  # there and back takes about as long as a candidate waits
+        if kind > 0.75:  # a round trip takes about as long as a candidate's election timeout
             seconds = rng.choice([0.55, 0.8, 1.2]) * cluster.config.election_timeout
             for link in links_between(cluster, cluster.servers.values(), cluster.servers.values()):
                 cluster.network.slow(*link, seconds)

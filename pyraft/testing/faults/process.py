@@ -1,7 +1,4 @@
-"""Simulated servers that crash, stop, freeze or hardly get on.
-
-Faults of clocks, callers and state machines.
-"""
+"""Faults of server processes (crashes, shutdowns, pauses, starved threads), clocks and state machines."""
 
 from __future__ import annotations
 
@@ -19,11 +16,11 @@ if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
 
 
-# ── processes and machines ──
+# Processes and machines
 
 
 class Crash(Fault):
-    """A server's process dies, or its machine loses power, and it is started again."""
+    """A server's process is killed or its machine loses power. The server is restarted later."""
 
     name = "crash"
 
@@ -35,7 +32,7 @@ class Crash(Fault):
 
 
 class CrashAll(Crash):
-    """All servers lose power at once."""
+    """All servers lose power at the same time."""
 
     name = "crash of all"
 
@@ -45,7 +42,7 @@ class CrashAll(Crash):
 
 
 class RestartStorm(Crash):
-    """One server dies again and again, as soon as it is up or a little later."""
+    """One server crashes repeatedly, during startup or shortly after it."""
 
     name = "restart storm"
 
@@ -72,7 +69,7 @@ class RestartStorm(Crash):
 
 
 class SlowRestart(Crash):
-    """A server dies and comes back while every commit of its disk takes long."""
+    """A server crashes and restarts while its disk commits are slow."""
 
     name = "slow restart"
 
@@ -89,23 +86,23 @@ class SlowRestart(Crash):
 
 
 class Stop(Crash):
-    """A server is shut down in good order in the middle of its work, and started again."""
+    """A server is shut down gracefully while it is busy, and is restarted later."""
 
     name = "stop"
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         server = any_server(cluster, rng)
         delay, server.fsm_delay = server.fsm_delay, rng.choice([server.fsm_delay, 0.02, 0.2])
-        cluster.scheduler.sleep(rng.random() * 0.3)  # so that there is a backlog to give up
+        cluster.scheduler.sleep(rng.random() * 0.3)  # let a backlog build up for the shutdown to abandon
         can_end = not server.is_frozen and not cluster.scheduler.is_holding
         if server.is_serving and can_end:
             cluster.stop(server)
-        if server.fsm_delay:  # else it was mended meanwhile
+        if server.fsm_delay:  # zero means that the delay was cleared in the meantime
             server.fsm_delay = delay
 
 
 class Freeze(Fault):
-    """A server's process stands still and goes on later, as if nothing had been."""
+    """A server's process is paused and later resumes where it stopped."""
 
     name = "freeze"
 
@@ -120,7 +117,7 @@ class Freeze(Fault):
 
 
 class FreezeAll(Freeze):
-    """Every server stands still at once: the machine that they all run on was suspended."""
+    """All servers are paused at the same time, as if their shared host had been suspended."""
 
     name = "freeze of all"
 
@@ -131,7 +128,7 @@ class FreezeAll(Freeze):
 
 
 class StarveThreads(Fault):
-    """One kind of thread does not run for a while, on every server or on one."""
+    """One kind of thread is not scheduled for a while, on one server or on all of them."""
 
     name = "starve threads"
     _KINDS = ("-main", "-fsm", "-notify", "-repl-", "-beat-", "-vote-", "net-", "user-")
@@ -154,11 +151,11 @@ class StarveThreads(Fault):
         cluster.scheduler.unhold(self)
 
 
-# ── clocks and state machines ──
+# Clocks and state machines
 
 
 class BadClocks(Fault):
-    """Clocks run too fast or too slow; wall clocks jump."""
+    """Clocks run too fast or too slow, and wall clocks jump."""
 
     name = "bad clocks"
 
@@ -170,7 +167,8 @@ class BadClocks(Fault):
         clock = rng.choice(list(cluster.servers.values())).clock
         clock.drift(1.0 + rng.uniform(-0.05, 0.05))
         clock.wall_offset += rng.uniform(-3600, 3600)
-        if rng.random() < 0.3 and not cluster.config.lease_reads:  # which rests on clocks that do not
+        # Lease reads assume that the monotonic clock does not jump.
+        if rng.random() < 0.3 and not cluster.config.lease_reads:
             clock.leap(rng.choice([0.1, 1.0, 10.0]))
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
@@ -179,7 +177,7 @@ class BadClocks(Fault):
 
 
 class HeldAfterClockRead(Fault):
-    """A thread is held for a while between reading a clock and using what it read."""
+    """A thread is delayed between reading a clock and using the value."""
 
     name = "held after clock read"
 
@@ -199,7 +197,7 @@ class HeldAfterClockRead(Fault):
 
 
 class SlowCallers(Fault):
-    """Leaders find callers on their way and leave their queue alone until they come, now and then in vain."""
+    """Leaders delay a batch to wait for callers that are slow to submit commands or never submit any."""
 
     name = "slow callers"
 
@@ -219,7 +217,7 @@ class SlowCallers(Fault):
 
 
 class SlowFsm(Fault):
-    """A server's state machine takes long for every command."""
+    """A server's state machine is slow to apply each command."""
 
     name = "slow FSM"
 
@@ -232,7 +230,7 @@ class SlowFsm(Fault):
 
 
 class FailingFsm(Fault):
-    """A server's state machine finds its disk full, which stops that server."""
+    """A server's state machine fails because its disk is full, which shuts the server down."""
 
     name = "failing FSM"
 
@@ -246,10 +244,11 @@ class FailingFsm(Fault):
 
 
 class RaisingFsm(Fault):
-    """The state machines raise for some commands, before or after they changed their state.
+    """The state machines raise an exception for some commands, before or after changing their state.
 
-    Which commands, their bytes decide, so every server does alike, also when it applies them
-    again: the exception is the command's answer, and the servers go on.  From the start and for good.
+    The command's bytes determine whether it raises, so all servers behave the same, including on replay. The
+    exception becomes the command's result, and the servers keep running. The fault is active for the entire
+    run.
     """
 
     name = "raising FSM"

@@ -1,8 +1,8 @@
-"""Which faults a run has: mixes drawn from the seed.
+"""Selection of the faults for a run, drawn from its seed.
 
-Nearly all bugs need commands to be under way while something else happens, so a cluster that is
-down most of the time finds little.  A *profile* is a mix around one subject, with rates that leave
-the cluster at work between two strikes; two profiles hold every kind.
+Nearly all bugs require commands to be in flight while something else happens, so a cluster that is down most
+of the time reveals few of them. A *profile* is a mix of faults with a common theme, and with rates that let
+the cluster make progress between injections. Two of the profiles include every fault in ``KINDS``.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ KINDS: tuple[type[Fault], ...] = (
     *mt.MEMBER_TRAPS,
     *st.SNAPSHOT_TRAPS,
 )
-"""Every kind that may be drawn."""
+"""The fault classes that profiles draw from."""
 
 EXPERIMENTS: tuple[type[Fault], ...] = (f.NoMetaSync, f.NoSync)
-"""Kinds that no server can survive: the judges must say so."""
+"""Fault classes that no Raft cluster can survive. The checkers must report a violation."""
 
 APART: tuple[type[Fault], ...] = (
     r.Restores,
@@ -79,31 +79,33 @@ APART: tuple[type[Fault], ...] = (
     LateOrders,
     Episodes,
 )
-"""Kinds that no profile has: the functions below ``draw_faults`` add them, or a seed has them alone."""
+"""Fault classes outside all profiles. The other ``draw_*`` functions add them, or they run alone."""
 
 _BY_NAME = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *APART)}
 
 
 def by_name(name: str) -> type[Fault]:
-    """The kind of fault that has this name.
+    """Return the fault class with the given name.
 
     Raises:
-        ConfigError: there is none; the text lists the names.
+        ConfigError: No fault has this name. The message lists the valid names.
     """
     kind = _BY_NAME.get(name)
     if kind is None:
-        raise ConfigError(f"there is no fault {name!r}: there are {', '.join(_BY_NAME)}")
+        raise ConfigError(f"unknown fault {name!r}; choose from {', '.join(_BY_NAME)}")
     return kind
 
 
 class Profile(NamedTuple):
-    """A mix around one subject.
+    """A mix of faults with a common theme.
 
     Attributes:
-        kinds: each is in it with the probability ``share``, one at least; one named twice, oftener.
-        every: mean seconds of peace, to choose from.
-        lasting: mean seconds of trouble, to choose from.
-        weight: how often it is drawn, beside those of the others.
+        kinds: The fault classes to draw from. At least one is always chosen, and a class that is listed twice
+            is chosen more often.
+        every: Possible mean intervals between injections, in seconds.
+        lasting: Possible mean durations of an injection, in seconds.
+        share: The probability that each item of ``kinds`` is chosen.
+        weight: The relative frequency of this profile among all profiles.
     """
 
     kinds: tuple[type[Fault], ...]
@@ -254,16 +256,16 @@ PROFILES: dict[str, Profile] = {
     "everything, rarely": Profile(KINDS, every=(20.0, 40.0), lasting=(0.3, 1.0, 3.0), share=0.6),
     "everything, often": Profile(KINDS, every=(5.0, 10.0), lasting=(0.1, 0.5, 1.0), share=0.5),
 }
-"""Mixes by what they are about."""
+"""The profiles, by name."""
 
-_STRAY = 0.3  # the probability that a kind from elsewhere joins
-_LOST_MAJORITIES = 0.05  # ... that the cluster loses its majority for good now and then
-_RESTORES = 0.1  # ... that operators restore snapshots from outside
-_FOREIGN_LOGS = 0.1  # ... that servers with other logs are added
-_LEASES = 0.15  # ... that leaders answer reads by their lease
-_BLIND_SPOTS = 0.3  # ... that one of their kind is there
-_LATE = 0.2  # ... that each of the newest kinds is there, the last one half as often
-_SLOW_CALLERS = 0.25  # ... that leaders wait for callers on their way
+_STRAY = 0.3  # probability of adding a fault from outside the profile
+_LOST_MAJORITIES = 0.05  # probability that the cluster periodically suffers a permanent quorum loss
+_RESTORES = 0.1  # probability that operators perform user restores
+_FOREIGN_LOGS = 0.1  # probability that servers with foreign logs are added
+_LEASES = 0.15  # probability that leaders serve lease reads
+_BLIND_SPOTS = 0.3  # probability of adding one of CORNER_CASES
+_LATE = 0.2  # probability of each fault in draw_extra_faults (halved for the last one)
+_SLOW_CALLERS = 0.25  # probability that leaders wait for slow callers
 
 _CHANGE_MEMBERS: tuple[type[Fault], ...] = (
     m.Churn,
@@ -272,28 +274,34 @@ _CHANGE_MEMBERS: tuple[type[Fault], ...] = (
     *mt.MEMBER_TRAPS,
 )
 _LOSE_DISKS: tuple[type[Fault], ...] = (f.LostDisk, f.DamagedSnapshot)
-"""Never in a mix with what changes members: of two voters both are needed, and there are two more limits.
+"""Faults that are never combined with membership changes, for three reasons.
 
-A wiped server (docs/design/elections-and-empty-disks.md) asks the voters of its map, and of the configurations
-that those have.  While a change is not committed, a new voter may lead whom none of them knows, and
-nobody tells of what was promised to it.  And for a server that was removed and is gone for good it
-waits in vain, until its operator corrects the map.  So operators replace no disk while members
-change; these mixes would."""
+First, a cluster that has shrunk to two voters needs both. Second, a wiped server (see
+docs/design/elections-and-empty-disks.md) queries the voters in its initial configuration and in the
+configurations that they report. While a change is uncommitted, the leader may be a new voter that none of
+them knows, so no peer reports what the wiped server had acknowledged to it. Third, a wiped server waits
+indefinitely for a peer that was removed permanently, until the operator corrects its initial configuration.
+Operators therefore must not replace a disk during a membership change.
+"""
 
 
 def draw_faults(rng: random.Random, profile: str | None = None) -> list[Fault]:
-    """The faults of a profile with drawn kinds and rates; the profile is drawn, too, unless it is given.
+    """Draw a list of faults, with random rates, from a profile.
+
+    Args:
+        rng: The source of all random choices.
+        profile: The name of the profile. By default, a profile is chosen at random.
 
     Raises:
-        ConfigError: there is no such profile.
+        ConfigError: ``rng`` is not a ``random.Random``, or the profile does not exist.
     """
     if not isinstance(rng, random.Random):
-        raise ConfigError(f"rng={rng!r} is not a random.Random: use for example random.Random(7)")
+        raise ConfigError(f"rng must be a random.Random, such as random.Random(7), got {rng!r}")
     if profile is None:
         weights = [each.weight for each in PROFILES.values()]
         profile = rng.choices(list(PROFILES), weights)[0]
     if profile not in PROFILES:
-        raise ConfigError(f"there is no profile {profile!r}: there are {', '.join(PROFILES)}")
+        raise ConfigError(f"unknown profile {profile!r}; choose from {', '.join(PROFILES)}")
     mix = PROFILES[profile]
     drawn = [kind for kind in mix.kinds if rng.random() < mix.share] or [rng.choice(mix.kinds)]
     chosen = list(dict.fromkeys(drawn))
@@ -307,10 +315,11 @@ def draw_faults(rng: random.Random, profile: str | None = None) -> list[Fault]:
 
 
 def draw_apart(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
-    """What joins the faults ``chosen`` by another draw, so that those stay what they are.
+    """Draw standalone faults to add to ``chosen``. This is a separate draw, so it does not affect ``chosen``.
 
-    What replaces states and disks goes with nothing else for which operators do: a server that stands on a
-    snapshot from outside that the others went on without loses its disk, too.
+    Faults that replace state or disks are not combined with other faults that do so, or with membership
+    changes. A user restore counts as one of them: a server whose restore was never committed has diverged and
+    needs a new disk.
     """
     every, lasting = rng.choice([1.0, 3.0]), rng.choice([1.0, 3.0])
     drawn = rng.random()
@@ -318,7 +327,8 @@ def draw_apart(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     if _has(chosen, *_CHANGE_MEMBERS, *_LOSE_DISKS):
         return callers
     if drawn < _RESTORES:
-        readers: list[Fault] = [m.Reads(1.0, 3.0)]  # who may see a state before it is committed
+        # Readers could observe a restored state before it is committed.
+        readers: list[Fault] = [m.Reads(1.0, 3.0)]
         return [r.Restores(every, lasting), *(readers if not _has(chosen, m.Reads) else []), *callers]
     if drawn < _RESTORES + _FOREIGN_LOGS:
         return [OtherClustersDisk(every, lasting), DifferingEntry(every, lasting), *callers]
@@ -328,7 +338,7 @@ def draw_apart(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
 
 
 def draw_lease_traps(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
-    """What joins the faults ``chosen`` where leaders answer reads by their lease; nothing where they do not."""
+    """Draw lease faults to add to ``chosen``. An empty list means that the run does not use lease reads."""
     if rng.random() >= _LEASES:
         return []
     drawn = [kind for kind in LEASE_TRAPS if rng.random() < 0.5] or [rng.choice(LEASE_TRAPS)]
@@ -338,14 +348,14 @@ def draw_lease_traps(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
 
 
 def draw_blind_spot(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
-    """One of the faults for what the others seldom bring about, or none; again by a draw of its own."""
+    """Draw at most one corner-case fault to add to ``chosen``."""
     if rng.random() > _BLIND_SPOTS or _has(chosen, LostMajority, r.Restores, OtherClustersDisk):
         return []
     return [rng.choice(BLIND_SPOTS)(rng.choice([1.0, 3.0]), rng.choice([0.5, 2.0]))]
 
 
 def draw_late(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
-    """The kinds that came last, each by itself, so that what was drawn before stays what it is."""
+    """Draw each of the remaining faults independently, so that the other draws for a seed are unaffected."""
     every, lasting = rng.choice([0.5, 2.0]), rng.choice([2.0, 5.0])
     thaws, crashes = rng.random() < _LATE, rng.random() < _LATE
     is_apart = _has(chosen, LostMajority, r.Restores, OtherClustersDisk, DifferingEntry)
@@ -365,6 +375,6 @@ def _has(faults: list[Fault], *kinds: type[Fault]) -> bool:
 
 def _draw(rng: random.Random, kind: type[Fault], mix: Profile) -> Fault:
     every, lasting = rng.choice(mix.every), rng.choice(mix.lasting)
-    if kind in (f.CrashAll, f.FreezeAll):  # or nothing else would ever happen
+    if kind in (f.CrashAll, f.FreezeAll):  # inject these rarely, or the cluster would never make progress
         every, lasting = 4 * every, min(lasting, 1.0)
     return kind(every, lasting)

@@ -1,7 +1,8 @@
-"""A majority of the servers is lost for good, and an operator brings the cluster back from one that is left.
+"""Permanent quorum loss, after which an operator recovers the cluster from a single survivor.
 
-It is the one whose log goes furthest, as ``recover_cluster`` asks for.  So nothing that was acknowledged
-is lost, what was in its log alone is committed, and the histories of clients can be judged as ever.
+The survivor is the server with the most up-to-date log, as ``recover_cluster`` requires. No acknowledged
+write is lost, entries that only the survivor had become committed, and client histories can be checked as
+usual.
 """
 
 from __future__ import annotations
@@ -32,12 +33,16 @@ _TRIES = 4
 
 
 def recover(cluster: SimCluster, cut_off_after: Sequence[float] = ()) -> SimServer | None:
-    """Lose all servers but the one whose log goes furthest, recover that, and start it; the others begin empty.
+    """Recover the cluster from the server with the most up-to-date log, and wipe all other servers.
 
     Args:
-        cut_off_after: virtual seconds after which tries lose their power, before one is made in peace.
+        cluster: The cluster to recover.
+        cut_off_after: For each value, one recovery attempt loses power after that many virtual seconds. A
+            final attempt then runs uninterrupted.
 
-    Returns who is left: the only member.  None if nobody holds all that it ever promised.
+    Returns:
+        The restarted survivor, which is now the only member, or None if no server still has everything that
+        it acknowledged.
     """
     servers = list(cluster.servers.values())
     cluster.is_recovering = True
@@ -65,7 +70,7 @@ def recover(cluster: SimCluster, cut_off_after: Sequence[float] = ()) -> SimServ
 
 
 def _recover_disk(cluster: SimCluster, server: SimServer, seconds: float | None) -> None:
-    """One try; with ``seconds`` it is cut off after so long."""
+    """Run one recovery attempt. If ``seconds`` is not None, cut the power after that time."""
     group = Group(f"{server.id}-recovery")
     runtime = SimRuntime(cluster.scheduler, group, server.clock)
     errors: list[RaftError] = []
@@ -84,7 +89,7 @@ def _recover_disk(cluster: SimCluster, server: SimServer, seconds: float | None)
                 runtime=runtime,
             )
         except RaftError as error:
-            if not group.dead:  # else it is the power cut, which looks like a failure of the state machine
+            if not group.dead:  # the simulated power loss also surfaces as a state machine failure
                 errors.append(error)
 
     task = cluster.scheduler.spawn(f"operator-{server.id}", work, group)
@@ -99,7 +104,7 @@ def _recover_disk(cluster: SimCluster, server: SimServer, seconds: float | None)
 
 
 def _same_fsm(cluster: SimCluster) -> FSM:
-    """A state machine that refuses what those of the servers refuse."""
+    """Return a new state machine that rejects the same commands as the servers' state machines."""
     fsm = cluster.make_fsm()
     own_apply = fsm.apply
 
@@ -116,7 +121,9 @@ def _same_fsm(cluster: SimCluster) -> FSM:
 
 
 class LostMajority(Fault):
-    """A majority is lost for good; an operator recovers the cluster from who is left, and adds the others anew."""
+    """The quorum is lost permanently. An operator recovers the cluster from one survivor and re-adds the
+    rest.
+    """
 
     name = "lost majority"
 

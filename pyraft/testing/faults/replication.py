@@ -1,8 +1,7 @@
-"""Faults that wait for their moment: each looks at the cluster and strikes when it hurts most.
+"""Targeted faults for log replication, which watch the cluster and act at the worst possible moment.
 
-A strike *arms* an adversary.  From then until it relents, a thread of its own looks at the
-cluster every fraction of a millisecond, and acts when things are just so.  It knows everything, as
-bad luck does: roles, disks, queues.
+While such a fault is active, its thread waits for a specific situation and then acts within a fraction of a
+millisecond. The thread can inspect all internal state, including roles, disks and queues.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class CrashWithUncommitted(Adversary):
-    """The leader crashes just when its disk holds entries that nobody has committed."""
+    """The leader crashes while its disk holds uncommitted entries."""
 
     name = "crash with uncommitted"
 
@@ -54,7 +53,7 @@ class CrashWithUncommitted(Adversary):
 
 
 class CrashBeforeAck(Adversary):
-    """A follower dies between the flush of entries or a vote and its answer."""
+    """A follower crashes after persisting entries or a vote, but before it responds."""
 
     name = "crash before ack"
 
@@ -77,7 +76,7 @@ class CrashBeforeAck(Adversary):
 
 
 class CrashInSnapshot(Adversary):
-    """A server dies while its disk takes a snapshot in: one of its own, or one that its leader sends."""
+    """A server crashes while it finalizes a snapshot on disk, either its own or one received from the leader."""
 
     name = "crash in snapshot"
 
@@ -100,7 +99,7 @@ class CrashInSnapshot(Adversary):
 
 
 class CutNewLeader(Adversary):
-    """Whoever becomes leader is cut off at once, takes commands alone, and comes back later."""
+    """A newly elected leader is partitioned immediately, accepts commands in isolation, and rejoins later."""
 
     name = "cut new leader"
 
@@ -108,7 +107,7 @@ class CutNewLeader(Adversary):
         servers = plot.cluster.servers.values()
         term = max(map(_term, servers))
         former = plot.cluster.current_leader()
-        if former is not None and rng.random() < 0.7:  # make room for a new one
+        if former is not None and rng.random() < 0.7:  # force an election
             plot.cut_off(former)
         leader = plot.wait(lambda: _leader_after(servers, term), 10.0)
         if leader is None:
@@ -122,7 +121,7 @@ class CutNewLeader(Adversary):
 
 
 class ThawAtCommit(Adversary):
-    """The leader freezes with requests in flight, and wakes when the next leader's first entry commits."""
+    """The leader freezes with requests in flight and resumes when the next leader commits its first entry."""
 
     name = "thaw at commit"
 
@@ -151,14 +150,14 @@ class ThawAtCommit(Adversary):
 
 
 class TwoLogs(Adversary):
-    """Figure 8: two servers lead in turns, each with entries that the other lacks.
+    """Figure 8 of the Raft paper: two servers take turns as leader, each with entries that the other lacks.
 
-    One takes commands that reach few or nobody and dies; another is elected and dies before its
-    first entry leaves it; the first comes back, spreads its old entries, and dies in the moment
-    when they are on a majority and its new entry is not; then the second comes back.
+    The first leader accepts commands that reach only a minority, and crashes. A second leader is elected and
+    crashes before replicating its first entry. The first server returns, replicates its old entries, and
+    crashes when a majority has them but not the entry from its new term. Then the second server returns.
 
-    Not while a snapshot from outside is not committed: who has got that and must do without it has lost
-    its log, and here it would be a majority, which no cluster survives.
+    The fault does not run while a user restore is uncommitted. A server that received a restore which is
+    later discarded has lost its log, and here that could happen to a majority, which no cluster survives.
     """
 
     name = "two logs"
@@ -173,20 +172,20 @@ class TwoLogs(Adversary):
     def _one_round(self, plot: Plot, rng: random.Random, first: SimServer) -> None:
         cluster = plot.cluster
         others = rng.sample(_others(cluster, first), len(cluster.servers) - 1)
-        few = (len(cluster.servers) - 1) // 2 - 1  # with the first still a minority
+        few = (len(cluster.servers) - 1) // 2 - 1  # still a minority together with the first leader
         helpers, rest = others[:few], others[few:]
-        # (a) entries of the first reach a minority.
+        # (a) The first leader's entries reach only a minority.
         plot.cut_off(first, *helpers)
         if not plot.wait(lambda: leads(first) and _holds_alone(first, rest), 1.0):
             return
-        plot.pause(rng.choice([0.0, 0.0, 0.2]))  # for more than fit into one message
+        plot.pause(rng.choice([0.0, 0.0, 0.2]))  # accumulate more entries than fit in one request
         if not cluster.judge.may_lose_one():
             return
         index, term = _first_uncommitted(first), _term(first)
         plot.wait(lambda: all(_term_at(one, index) == term for one in helpers), 0.2)
         plot.note("(a)", first.id, "has entry", index, "of term", term, "with", [one.id for one in helpers])
         plot.crash(first)
-        # (b) another is elected by the rest, and dies with its own first entry.
+        # (b) The remaining servers elect a second leader, which crashes before replicating its first entry.
         second = plot.wait(lambda: _leader_after(rest, term), 8.0)
         if second is None:
             return
@@ -194,7 +193,7 @@ class TwoLogs(Adversary):
         plot.wait(lambda: _last_term(second) > term, 0.5)
         plot.note("(b)", second.id, "has entry", second.disk.last_index, "of its own")
         plot.crash(second)
-        # (c) the first, or a helper, leads the rest and spreads the old entries.
+        # (c) The first leader or one of its helpers is elected and replicates the old entries.
         alive = _others(cluster, second)
         plot.mend()
         plot.revive(first)
@@ -203,8 +202,9 @@ class TwoLogs(Adversary):
             return
         holders = [one for one in (first, *helpers) if one is not third]
         self._spread(plot, rng, third, holders, index)
-        # (d) it dies, and the second comes back, whose last term is later than the old entries'.
-        # Whoever took the third's own entry is cut off; whoever was about to take it loses power.
+        # (d) That leader crashes and the second returns, with a last term higher than that of the old
+        # entries. Servers that stored the third leader's own entry are partitioned, and those about to store
+        # it lose power.
         plot.note("(d)", third.id, "dies and", second.id, "comes back")
         plot.crash(third, power_loss=rng.random() < 0.5)
         for holder in holders:
@@ -220,12 +220,12 @@ class TwoLogs(Adversary):
     def _spread(
         self, plot: Plot, rng: random.Random, leader: SimServer, holders: list[SimServer], index: int
     ) -> None:
-        """Let the old entries get onto a majority, and the leader's own entry onto none."""
+        """Let the old entries reach a majority while the entry from the leader's own term does not."""
         cluster = plot.cluster
-        for holder in holders:  # they answer that they hold the old entries, and store nothing newer
+        for holder in holders:  # they acknowledge the old entries but are too slow to store newer ones
             cluster.slow_disk(holder, 1.0, lasting=2.0)
         lacking = [one for one in _others(cluster, leader, *holders) if one.is_up] or [leader]
-        if not holders:  # then a majority holds the old entries only between two messages
+        if not holders:  # the window is then only the time between two requests, so widen it
             cluster.slow_disk(lacking[0], 0.02, lasting=2.0)
         most = (len(cluster.servers) + 1) // 2 - len(holders) - 1
         if len(lacking) > most and rng.random() < 0.8:
@@ -237,7 +237,7 @@ class TwoLogs(Adversary):
             return 2 * sum(1 for one in voters if _term_at(one, index) == old) > len(voters)
 
         plot.wait(is_on_majority, 1.0)
-        plot.pause(rng.choice([0.0, 0.005, 0.05]))  # for the answers
+        plot.pause(rng.choice([0.0, 0.005, 0.05]))  # let the responses arrive
         plot.note("(c)", leader.id, "has spread entry", index)
 
     def repair(self, cluster: SimCluster) -> None:
@@ -246,7 +246,7 @@ class TwoLogs(Adversary):
 
 
 class LateEntries(Adversary):
-    """What a leader sent arrives once more, when another leads: AppendEntries of a former term."""
+    """AppendEntries requests from an earlier term are delivered again after a new leader has been elected."""
 
     name = "late entries"
     _KEPT = 50
@@ -257,13 +257,13 @@ class LateEntries(Adversary):
         cluster.network.watchers.append(self)
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
-        """As ``NetworkWatcher``."""
+        """Record AppendEntries requests for redelivery. Part of the ``NetworkWatcher`` protocol."""
         if isinstance(request, AppendEntriesRequest) and (request.entries or request.leader_commit_index):
             self._sent.append((src, dst, request))
             del self._sent[: -self._KEPT]
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        """As ``NetworkWatcher``."""
+        """Do nothing. Part of the ``NetworkWatcher`` protocol."""
 
     def act(self, plot: Plot, rng: random.Random) -> None:
         servers = plot.cluster.servers.values()
@@ -276,9 +276,9 @@ class LateEntries(Adversary):
 
 
 class OldSessionReplies(Adversary):
-    """A thread is held with a follower's answer in its hands until the same server leads once more.
+    """A thread that is processing a follower's response is suspended until the same server is leader again.
 
-    In between, another leader drops from both logs what the answer is about.
+    In the meantime, another leader removes the acknowledged entries from both servers' logs.
     """
 
     name = "old session replies"
@@ -289,10 +289,10 @@ class OldSessionReplies(Adversary):
         cluster.network.watchers.append(self)
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
-        """As ``NetworkWatcher``."""
+        """Do nothing. Part of the ``NetworkWatcher`` protocol."""
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        """As ``NetworkWatcher``."""
+        """Count the responses to requests with entries, per link. Part of the ``NetworkWatcher`` protocol."""
         if isinstance(request, AppendEntriesRequest) and request.entries:
             self._answers[src, dst] = self._answers.get((src, dst), 0) + 1
 
@@ -300,9 +300,9 @@ class OldSessionReplies(Adversary):
         cluster, leader = plot.cluster, _next_leader(plot)
         servers = cluster.servers.values()
         peers = rng.sample(_others(cluster, leader), len(servers) - 1)
-        friends = peers[: (len(servers) - 1) // 2 - 1]  # with the leader a minority
+        friends = peers[: (len(servers) - 1) // 2 - 1]  # still a minority together with the leader
         term = _term(leader)
-        many = rng.choice([1, 10, 20])  # more than the next leader will put in their place
+        many = rng.choice([1, 10, 20])  # more entries than the next leader will write in their place
         plot.wait(lambda: leads(leader) and _uncommitted(leader) >= many, 1.5)
         if friends:
             plot.cut_off(leader, *friends)
@@ -329,7 +329,7 @@ class OldSessionReplies(Adversary):
     def _catch_answer(
         self, plot: Plot, rng: random.Random, leader: SimServer, peer: SimServer
     ) -> SimTask | None:
-        """A thread of the leader that has begun with an answer of ``peer``."""
+        """Return a thread of the leader that has started to process a response from ``peer``, or None."""
         name, link = f"net-{leader.address}-stream-{peer.address}", (peer.address, leader.address)
         scheduler = plot.cluster.scheduler
 
@@ -340,7 +340,7 @@ class OldSessionReplies(Adversary):
             before = self._answers.get(link, 0)
             if not plot.wait(lambda: self._answers.get(link, 0) > before, 0.5):  # noqa: B023
                 return None
-            if plot.wait(find, 0.005, look_every=2e-6):  # it has three steps to do
+            if plot.wait(find, 0.005, look_every=2e-6):  # the thread runs for only three scheduler steps
                 plot.wait(lambda: None, rng.random() * 4e-6, look_every=1e-6)
                 found = find()
                 if found is not None:
@@ -349,7 +349,7 @@ class OldSessionReplies(Adversary):
 
 
 class StarveAtQueue(Adversary):
-    """Threads of a server do not run for some milliseconds, just when commands wait in its queue."""
+    """One kind of thread on a server is starved for a few milliseconds while proposals are queued."""
 
     name = "starve at queue"
 
@@ -372,9 +372,9 @@ class StarveAtQueue(Adversary):
 
 
 class StopUnderLoad(Adversary):
-    """A server is shut down in good order just when its program calls ``apply``.
+    """A server is shut down gracefully while the application is calling ``apply``.
 
-    Often the calling threads are held wherever they stand, and find a closed server when they go on.
+    The calling threads are usually suspended mid-call, so they find the server closed when they resume.
     """
 
     name = "stop under load"
@@ -405,7 +405,7 @@ class StopUnderLoad(Adversary):
 
 
 def _callers(scheduler: Scheduler, server: SimServer) -> list[SimTask]:
-    """The threads of the server's own program that can run now: they are calling ``apply``."""
+    """Return the server's runnable application threads, which are the ones that are calling ``apply``."""
     if not server.is_serving:
         return []
     tasks = scheduler.tasks(server.group)

@@ -1,6 +1,6 @@
-"""Operators who replace the state of the whole cluster by a snapshot from outside.
+"""User restores, in which an operator replaces the state of the entire cluster with an external snapshot.
 
-For whoever checks what clients saw it is one write of every key, by a client that nobody knows.
+The linearizability checker models a restore as a single write to every key by an anonymous client.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from ...raft import Raft
     from ..cluster import SimCluster, SimServer
 
-_PATIENCE = 6.0  # virtual seconds that an operator waits for an answer
+_PATIENCE = 6.0  # virtual seconds that an operator waits for a response
 _CERTAIN = (NotAppliedError, SnapshotFailedError, StoreFullError, TransportError)
 
 
@@ -39,13 +39,17 @@ def restore(
     unless: Callable[[], bool] = lambda: False,
     as_backup: bool = False,
 ) -> Reply:
-    """Have ``server`` restore ``state``, as its own program would; wait for the end.
+    """Restore ``state`` from an application thread on ``server``, and wait for the result.
 
     Args:
-        index: of the snapshot's last entry where it comes from.
-        read_takes: virtual seconds that the snapshot's reader takes.
-        unless: looked at when it is really asked for, which a frozen server does late.
-        as_backup: give it the file that ``Raft.backup`` would have written.
+        cluster: The simulated cluster.
+        server: The server that receives the request.
+        state: The contents of the snapshot.
+        index: The snapshot's last index in the cluster that it came from.
+        read_takes: Virtual seconds that each read of the snapshot takes.
+        unless: A predicate that cancels the restore if it returns true. It is evaluated just before the call
+            is made, which may be much later on a frozen server.
+        as_backup: Whether to pass the snapshot in the file format of ``Raft.backup``.
     """
     meta = SnapshotMeta("outside", index, 1, Configuration(), 0, len(state))
     file = io.BytesIO()
@@ -53,7 +57,7 @@ def restore(
 
     def question(raft: Raft) -> object:
         if unless():
-            raise TransportError("the operator mends something else first")
+            raise TransportError("restore skipped: the operator must repair the cluster first")
         if as_backup:
             return raft.restore(_SlowReader(cluster, file.getvalue(), read_takes), timeout=_PATIENCE)
         return raft.restore(meta, _SlowReader(cluster, state, read_takes), _PATIENCE)
@@ -66,11 +70,15 @@ def restore(
 
 
 def draw_state(cluster: SimCluster, server: SimServer, rng: random.Random, value: str) -> bytes | None:
-    """Some keys with ``value``, which nobody else writes; of a user's own state machine, some snapshot's state."""
+    """Return a random state to restore, or None if there is none.
+
+    For ``KvFsm``, the state sets some keys to ``value``, which no client writes. For any other state machine,
+    it is the contents of an existing snapshot.
+    """
     if isinstance(server.fsm, KvFsm):
         keys = [f"{letter}{number}" for letter in "kb" for number in range(3) if rng.random() < 0.5]
         whole = json.dumps(dict.fromkeys(keys, value)).encode()
-        return whole if rng.random() < 0.8 else whole[:-1]  # which no state machine can read
+        return whole if rng.random() < 0.8 else whole[:-1]  # truncated JSON, which the FSM cannot restore
     kept = [stored for other in cluster.servers.values() for stored in other.disk.snapshots]
     return rng.choice(kept).data if kept else None
 
@@ -86,9 +94,10 @@ class _SlowReader(io.BytesIO):
 
 
 class Restores(Askers):
-    """Operators restore snapshots from outside, also while leaders come and go.
+    """Operators perform user restores, including during leader changes.
 
-    A leader that is lost with its restore is a server lost.  So none is asked for while a server is.
+    A leader that fails before its restore commits effectively loses its disk, so no restore is requested
+    unless the cluster can survive the loss of another server.
     """
 
     name = "restores"

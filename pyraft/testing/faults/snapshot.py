@@ -1,4 +1,4 @@
-"""Faults that send a leader's snapshot to somebody who needs none of it, or not all."""
+"""Targeted faults that send the leader's snapshot to a follower whose log overlaps it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class NeedlessSnapshot(Adversary):
-    """A leader takes a snapshot and sends it to somebody who has the log, and often knows more by then."""
+    """The leader sends a snapshot to a follower that already has its entries, and often later ones as well."""
 
     name = "needless snapshot"
 
@@ -38,7 +38,7 @@ class NeedlessSnapshot(Adversary):
 
 
 class ContradictingSnapshot(Adversary):
-    """A server with entries of its own gets a snapshot that ends among them, of a leader with others."""
+    """A server with uncommitted entries receives a snapshot whose last index conflicts with one of them."""
 
     name = "contradicting snapshot"
 
@@ -54,7 +54,7 @@ class ContradictingSnapshot(Adversary):
         plot.hold(lambda task: task.group is leader.group and sender in task.name)
         plot.wait(lambda: raft is not None and _term_at(leader, raft.applied_index) > term, 1.0)
         members = cluster.judge.members
-        if rng.random() < 0.4:  # the snapshot brings another configuration, too
+        if rng.random() < 0.4:  # make the snapshot carry a different configuration as well
             CutWithChange._change(plot, leader, peer)
             plot.wait(lambda: cluster.judge.members is not members, 0.5)
             plot.pause(0.01)
@@ -71,7 +71,7 @@ class ContradictingSnapshot(Adversary):
 
 
 class SnapshotInTheMiddle(Adversary):
-    """A leader's snapshot ends between what a follower knows as committed and where its equal log ends."""
+    """A follower receives a snapshot that ends between its commit index and the end of its matching log."""
 
     name = "snapshot in the middle"
 
@@ -87,7 +87,7 @@ class SnapshotInTheMiddle(Adversary):
             self.repair(cluster)
             plot.release()
             return
-        # From here on it commits nothing and the peer hears nothing, until the snapshot is there.
+        # Until the snapshot has been taken, the leader commits nothing and sends no entries to the peer.
         plot.hold(
             lambda task: task.group is leader.group and (task.name.startswith("net-") or sender in task.name)
         )

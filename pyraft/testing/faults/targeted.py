@@ -1,4 +1,8 @@
-"""What an adversary needs: a plot that waits for its moment, and questions about who leads and who has what."""
+"""Building blocks for targeted faults, which wait for a specific situation before they act.
+
+``TargetedFault`` is the base class, ``FaultScript`` provides the actions, and the functions inspect the
+servers' roles and logs.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +25,21 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_LOOK_EVERY = 0.0005  # virtual seconds between two looks at least, less than a message takes
+_LOOK_EVERY = 0.0005  # minimum virtual seconds per wait; less than the network latency
 
 
 class Relented(Exception):
-    """The fault relented: whoever acts for it ends."""
+    """Raised in a fault's thread to stop it after the fault has been healed."""
 
 
 class Plot:
-    """One armed strike.  What it does through this object ends with ``Relented`` once the fault relents.
+    """The actions available to one injection of a targeted fault.
+
+    Once the fault has been healed, every method that waits or changes the cluster raises ``FaultHealed``.
 
     Attributes:
-        cluster: whose trouble it is.
-        over: whether the fault has relented.
+        cluster: The cluster under test.
+        healed: Whether the fault has been healed.
     """
 
     def __init__(self, cluster: SimCluster, owner: Fault) -> None:
@@ -44,26 +50,26 @@ class Plot:
     def wait(
         self, condition: Callable[[], T], seconds: float | None = None, look_every: float = _LOOK_EVERY
     ) -> T | None:
-        """What ``condition()`` returned when it came true; None if it did not within ``seconds``."""
+        """Wait until ``condition()`` is true and return its value, or return None after ``seconds``."""
         scheduler = self.cluster.scheduler
         until = None if seconds is None else scheduler.time + seconds
-        scheduler.sleep(look_every)  # first, so that no loop around this one stops the clock
+        scheduler.sleep(look_every)  # always sleep, so that a loop around this call cannot stall virtual time
         self._check()
         came = scheduler.wait_until(lambda: self.over or condition(), until)
         self._check()
         return condition() or None if came else None
 
     def pause(self, seconds: float) -> None:
-        """Let ``seconds`` pass."""
+        """Sleep for ``seconds`` of virtual time."""
         self.wait(lambda: None, max(seconds, _LOOK_EVERY))
 
     def crash(self, server: SimServer, power_loss: bool = False) -> None:
-        """As ``SimCluster.crash``."""
+        """Crash the server, like ``SimCluster.crash``."""
         self._check()
         self.cluster.crash(server, power_loss)
 
     def revive(self, *servers: SimServer) -> None:
-        """Start those of ``servers`` that are down."""
+        """Restart those of ``servers`` that are down."""
         for server in servers:
             self._check()
             if not server.is_serving and not server.is_frozen:
@@ -71,7 +77,7 @@ class Plot:
         self._check()
 
     def cut_off(self, *group: SimServer) -> None:
-        """Let ``group`` and the others not reach each other, in place of an earlier cut."""
+        """Partition ``group`` from all other servers, replacing this fault's previous cut."""
         self._check()
         cluster = self.cluster
         rest = _others(cluster, *group)
@@ -79,12 +85,16 @@ class Plot:
         cluster.network.cut(self._owner, links)
 
     def cut(self, links: Iterable[tuple[str, str]]) -> None:
-        """Lose what is sent on ``links``, each (from, to), in place of an earlier cut."""
+        """Drop all messages on ``links``, given as (source, destination), replacing this fault's previous
+        cut.
+        """
         self._check()
         self.cluster.network.cut(self._owner, links)
 
     def let_win(self, favourite: SimServer, voters: Iterable[SimServer]) -> None:
-        """Leave only the links between ``favourite`` and ``voters``: nobody else can win an election."""
+        """Cut all links except those between ``favorite`` and ``voters``, so that only it can win an
+        election.
+        """
         self._check()
         voters = list(voters)
         servers = self.cluster.servers.values()
@@ -94,22 +104,22 @@ class Plot:
         self.cluster.network.cut(self._owner, [link for link in links if link not in kept])
 
     def mend(self) -> None:
-        """End the cut."""
+        """Restore the links that this fault has cut."""
         self._check()
         self.cluster.network.mend(self._owner)
 
     def hold(self, matches: Callable[[SimTask], bool]) -> None:
-        """Keep the threads that match from running, until ``release``."""
+        """Suspend the matching threads until ``release`` is called."""
         self._check()
         self.cluster.scheduler.hold(self._owner, matches)
 
     def release(self) -> None:
-        """Let the threads go on."""
+        """Resume the threads that ``hold`` suspended."""
         self._check()
         self.cluster.scheduler.unhold(self._owner)
 
     def note(self, *what: object) -> None:
-        """Write down what happens."""
+        """Record an event in the scheduler's trace."""
         self.cluster.scheduler.note(*what)
 
     def _check(self) -> None:
@@ -118,7 +128,7 @@ class Plot:
 
 
 class Adversary(Fault):
-    """A fault that is armed by its strike."""
+    """A fault that, while it is active, repeatedly waits for a specific situation and then acts."""
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         self._plot = Plot(cluster, self)
@@ -146,19 +156,21 @@ class Adversary(Fault):
 
     @abstractmethod
     def act(self, plot: Plot, rng: random.Random) -> None:
-        """What it does while it is armed, over and over, on a thread of its own."""
+        """Run one round of the fault. Called repeatedly on the fault's own thread until it is healed."""
 
     def repair(self, cluster: SimCluster) -> None:
-        """Undo what is not undone by mending its cuts, releasing its threads and reviving servers."""
+        """Undo any remaining effects. Cut links, suspended threads and crashed servers are handled by
+        ``relent``.
+        """
 
 
 def _leader_after(servers: Iterable[SimServer], term: int) -> SimServer | None:
-    """One of ``servers`` that leads a term above ``term``, or None."""
+    """Return a server among ``servers`` that leads a term above ``term``, or None."""
     return next((server for server in servers if leads(server, term)), None)
 
 
 def leads(server: SimServer, after_term: int = 0) -> bool:
-    """Whether the server believes that it leads a term above ``after_term``."""
+    """Return whether the server considers itself the leader of a term above ``after_term``."""
     raft = server.raft
     return server.is_up and raft is not None and raft.state is RaftState.LEADER and raft.term > after_term
 
@@ -168,7 +180,7 @@ def _term(server: SimServer) -> int:
 
 
 def _term_at(server: SimServer, index: int) -> int:
-    """The term of an entry on the server's disk, 0 if it is not there or damaged."""
+    """Return the term of an entry on the server's disk, or 0 if the entry is missing or corrupt."""
     try:
         return server.disk.entry(index).term
     except (LogNotFoundError, CorruptStoreError):
@@ -176,18 +188,18 @@ def _term_at(server: SimServer, index: int) -> int:
 
 
 def _has_uncommitted(server: SimServer) -> bool:
-    """Whether entries of its own term are durable at this leader, and not committed."""
+    """Return whether the server has durable but uncommitted entries from its current term."""
     raft, last = server.raft, server.disk.last_index
     return raft is not None and last > raft.commit_index and _term_at(server, last) == raft.term
 
 
 def _uncommitted(leader: SimServer) -> int:
-    """How many entries on this leader's disk are not committed, as far as it knows."""
+    """Return the number of entries on the leader's disk beyond its commit index."""
     return leader.disk.last_index - leader.raft.commit_index if leader.raft is not None else 0
 
 
 def _first_uncommitted(leader: SimServer) -> int:
-    """The first entry of its own term that a leader has not committed, 0 if there is none."""
+    """Return the index of the first uncommitted entry from the leader's current term, or 0 if there is none."""
     indexes = range(leader.raft.commit_index + 1 if leader.raft else 1, leader.disk.last_index + 1)
     return next((index for index in indexes if _term_at(leader, index) == _term(leader)), 0)
 
@@ -201,7 +213,7 @@ def _holds_alone(first: SimServer, rest: list[SimServer]) -> bool:
 
 
 def _next_leader(plot: Plot) -> SimServer:
-    """Who leads, once somebody does."""
+    """Wait until the cluster has a leader and return it."""
     leader = plot.wait(plot.cluster.current_leader)
     if leader is None:
         raise Relented

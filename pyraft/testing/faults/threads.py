@@ -1,4 +1,7 @@
-"""Faults that hold one thread of a server in the middle of what it does until that is out of date."""
+"""Targeted faults that suspend one of a server's threads until the state that it has read is stale.
+
+The module also has faults that time a shutdown or a partition to interrupt work in progress.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,9 @@ if TYPE_CHECKING:
 
 
 class OldStreamReplies(OldSessionReplies):
-    """A thread is held with a follower's answer in its hands until the leader has begun another stream."""
+    """A thread that is processing a follower's response is suspended until the leader has opened a new
+    pipeline.
+    """
 
     name = "old stream replies"
 
@@ -39,7 +44,8 @@ class OldStreamReplies(OldSessionReplies):
             return
         plot.note("holds", held.name)
         plot.hold(lambda task: task is held)
-        plot.pause(2.2 * cluster.config.election_timeout)  # by then the leader has given the stream up
+        # Long enough for the leader to abandon the pipeline.
+        plot.pause(2.2 * cluster.config.election_timeout)
         plot.wait(lambda: self._waits_for_answers(leader, peer), 0.5)
         plot.release()
         plot.pause(rng.choice([0.0, 0.1, 0.5]))
@@ -51,7 +57,7 @@ class OldStreamReplies(OldSessionReplies):
 
 
 class HeldReplicator(Adversary):
-    """A leader's thread is held between two looks at the log until another leader has replaced its end."""
+    """A replicator is suspended between two log reads until another leader has overwritten the log's tail."""
 
     name = "held replicator"
 
@@ -73,7 +79,7 @@ class HeldReplicator(Adversary):
         plot.pause(rng.choice([0.05, 0.5]))
 
     def _catch_sender(self, plot: Plot, rng: random.Random, leader: SimServer) -> SimTask | None:
-        """One of the leader's threads that send entries, while it is about to."""
+        """Return one of the leader's replicator threads that is about to send entries, or None."""
         scheduler, group = plot.cluster.scheduler, leader.group
 
         def find() -> SimTask | None:
@@ -91,9 +97,9 @@ class HeldReplicator(Adversary):
 
 
 def _has_news(leader: SimServer, task: SimTask) -> bool:
-    """Whether the peer of this thread lacks an entry, which it looks up next.
+    """Return whether this replicator's peer is missing an entry, which the replicator will read next.
 
-    Its stack would say more, but compiled code has none.
+    Inspecting the thread's stack would be more precise, but compiled code has no Python frames.
     """
     peer = task.name.partition("-repl-")[2]
     session = leader.sessions.get(peer)
@@ -103,7 +109,7 @@ def _has_news(leader: SimServer, task: SimTask) -> bool:
 
 
 class StopBeforeCommands(Adversary):
-    """A server is asked to stop, and commands come before its main thread hears of it."""
+    """Commands are submitted after a shutdown was requested but before the main thread has noticed it."""
 
     name = "stop before commands"
 
@@ -122,7 +128,7 @@ class StopBeforeCommands(Adversary):
         plot.pause(rng.choice([0.1, 1.0]))
 
     def _release(self, plot: Plot, server: SimServer) -> None:
-        """Once commands wait, or none have come for some time."""
+        """Resume the main thread once proposals are queued, or after a timeout."""
         raft = server.raft
         with suppress(Relented):
             plot.pause(0.002)
@@ -132,7 +138,7 @@ class StopBeforeCommands(Adversary):
 
 
 class StopWithBacklog(Adversary):
-    """The leader is asked to stop while committed commands, whose callers wait, are not applied yet."""
+    """The leader is shut down while callers are waiting for commands that are committed but not yet applied."""
 
     name = "stop with backlog"
 
@@ -159,7 +165,10 @@ class StopWithBacklog(Adversary):
 
 
 class CutWithChange(Adversary):
-    """A leader is cut off with a change of membership that few hold, soon after another; a later leader drops it."""
+    """The leader is partitioned with a membership change that only a minority has stored.
+
+    The change usually follows shortly after another one, and a later leader discards it.
+    """
 
     name = "cut with a change"
 
@@ -169,8 +178,9 @@ class CutWithChange(Adversary):
         others = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         if raft is None or len(others) < 2:
             return
-        friends = others[: (len(others) - 1) // 2]  # with the leader a minority
-        # Not a vote of the others': without it they elect nobody, and this leader commits alone.
+        friends = others[: (len(others) - 1) // 2]  # still a minority together with the leader
+        # Do not demote a voter on the other side: that side could not elect a leader, and this leader could
+        # commit without it.
         first = friends[0] if friends else others[-1]
         if rng.random() < 0.7 and (friends or not cluster.judge.members.is_voter(first.id)):
             self._change(plot, leader, first)
@@ -179,12 +189,12 @@ class CutWithChange(Adversary):
         plot.cut_off(leader, *friends)
         self._change(plot, leader, others[-2])
         if rng.random() < 0.5:
-            self._change(plot, leader, first)  # which has to wait, in vain
+            self._change(plot, leader, first)  # queued behind the previous change, which never commits
         found = plot.wait(lambda: _leader_after(others[len(friends) :], term), 8.0)
         if found is not None and rng.random() < 0.4:
-            self._change(plot, found, leader)  # before it has committed anything
+            self._change(plot, found, leader)  # before the new leader has committed an entry
         plot.pause(rng.choice([0.02, 0.3]))
-        if rng.random() < 0.4:  # what they know of the change is then what their disks say
+        if rng.random() < 0.4:  # a restart makes them reload the configuration from disk
             for one in (leader, *friends):
                 plot.crash(one)
             plot.revive(leader, *friends)
@@ -198,7 +208,7 @@ class CutWithChange(Adversary):
 
     @staticmethod
     def _change(plot: Plot, leader: SimServer, other: SimServer) -> None:
-        """Ask for the vote of ``other`` to be taken, or given back."""
+        """Ask the leader to demote ``other`` if it is a voter, and to promote it otherwise."""
         raft = leader.raft
         if raft is None or not leader.is_serving:
             return

@@ -1,10 +1,11 @@
-"""Short stories, one after the other, in a cluster that is well in between; each is judged when it ends.
+"""Episodes: short fault scenarios that run one at a time in an otherwise healthy cluster.
 
-Other faults strike a busy cluster, where the next command or the next strike hides what a server has left undone,
-and where nobody can say how soon things must go on.  Here one thing happens at a time, and then nothing.
+Other faults are injected into a busy cluster, where the next command or injection can hide work that a server
+left unfinished, and where no deadline for progress can be given. An episode causes one disruption, lets the
+cluster settle, and checks the outcome.
 
-stage.py has what can be done to a cluster, and deeds.py what is asked of it.  The stories that are made of those are in
-losses.py, deaths.py and loads.py; judges/aftermath.py says what must follow.
+``stage`` has the disruptions, ``actions`` has the requests sent to the cluster, and ``scripts`` combines them
+into episodes. The checks are in ``pyraft.testing.liveness.episode``.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Episodes(Fault):
-    """Each strike is a whole episode; strikes that are due meanwhile are left out."""
+    """Each injection runs one complete episode. Injections that fall due in the meantime are skipped."""
 
     name = "episodes"
     goes_alone = True
@@ -44,6 +45,6 @@ class Episodes(Fault):
         self._plays_in = None
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
-        """An episode that has begun is played to its end, or a server that hangs would not be found."""
+        """Wait for the current episode to finish. Aborting it could hide a server that hangs."""
         if self._plays_in is cluster:
             cluster.scheduler.wait_until(lambda: self._plays_in is None)

@@ -1,4 +1,7 @@
-"""What is asked of a leader in an episode.  Each deed returns at once, with the server that it is most about."""
+"""Requests that an episode sends to the cluster.
+
+An ``Action`` does not wait for the response. It returns the server that the request affects most.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,13 @@ if TYPE_CHECKING:
 
 Deed = Callable[[Stage, "SimServer", Random], "SimServer"]
 
-_ONE_MORE = {1: 1.0, 2: 0.8, 3: 0.55, 4: 0.25}  # the probability, by how many voters there are
+_ONE_MORE = {1: 1.0, 2: 0.8, 3: 0.55, 4: 0.25}  # number of voters -> probability of adding one
 _MOST_SERVERS = 7
-_TIMEOUTS = 3  # election timeouts that a question is given
+_TIMEOUTS = 3  # request timeout, in election timeouts
 
 
 def change_members(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
-    """One more voter or one less, so that there are two to five mostly: with an even number every vote counts."""
+    """Add or remove a voter, usually keeping two to five. With an even number, every vote matters."""
     voters = len(stage.voters())
     if rng.random() < _ONE_MORE.get(voters, 0.0):
         return _add(stage, leader, rng)
@@ -44,12 +47,16 @@ def _add(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
 
 
 def add_voter(stage: Stage, leader: SimServer, server: SimServer, seconds: float | None = None) -> None:
-    """Give it ``seconds`` to catch up; None: as long as it answers."""
+    """Add ``server`` as a voter, allowing it ``seconds`` to catch up. None means as long as it responds."""
     stage.ask(leader, Kind.CHANGE, lambda raft: raft.add_voter(server.id, server.address, timeout=seconds))
 
 
 def empty_server(stage: Stage) -> SimServer | None:
-    """One on whom nobody counts, with a new disk; or a new one, while there are few."""
+    """Return a non-member with an empty disk, or None if none is available.
+
+    A server that the cluster no longer depends on is wiped and reused. Otherwise a new one is created, up to
+    a limit.
+    """
     cluster = stage.cluster
     for server in cluster.servers.values():
         if cluster.judge.roster.is_forgotten(server.id):
@@ -70,32 +77,32 @@ def _take_vote(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
 
 
 def hand_over(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
-    """To any member, also one who may not lead."""
+    """Transfer leadership to a random member, which may be a non-voter."""
     target = rng.choice(stage.followers(leader) or [leader])
     stage.ask(leader, Kind.TRANSFER, lambda raft: raft.leadership_transfer(target.id), target.id)
     return target
 
 
 def submit(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
-    """Commands."""
+    """Submit a few commands to the leader."""
     stage.command(leader, rng.choice([1, 3, 12]))
     return _any_member(stage, leader, rng)
 
 
 def take_snapshot(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
-    """On any member."""
+    """Request a snapshot on a random member."""
     server = _any_member(stage, leader, rng)
     ask_for_snapshot(stage, server)
     return server
 
 
 def ask_for_snapshot(stage: Stage, server: SimServer) -> None:
-    """Of all that it has applied."""
+    """Request a snapshot of everything that ``server`` has applied."""
     stage.ask(server, Kind.SNAPSHOT, lambda raft: raft.snapshot())
 
 
 def read(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
-    """On any member, and the leader is asked whether it still is one."""
+    """Send read index and leader verification requests to a random member and to the leader."""
     server = _any_member(stage, leader, rng)
     ask_for_present(stage, server)
     ask_for_present(stage, leader)
@@ -103,13 +110,13 @@ def read(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
 
 
 def ask_for_present(stage: Stage, server: SimServer) -> None:
-    """What a server that has missed something must not answer by what it believes."""
+    """Request a read index and a leader verification, neither of which a stale server may answer locally."""
     stage.ask(server, Kind.READ, lambda raft: raft.read_index(_patience(stage)))
     stage.ask(server, Kind.VERIFY, lambda raft: raft.verify_leader())
 
 
 def ask_for_no_change(stage: Stage, server: SimServer, rng: Random) -> None:
-    """That a voter be a voter, by what the server believes."""
+    """Request a no-op change: add a voter that is already a voter in the server's own configuration."""
     voters = stage.cluster.judge.seen(server.id).disk.members.voters
     if voters:
         one = rng.choice(voters)
@@ -130,5 +137,5 @@ _WEIGHTS: dict[Deed, int] = {change_members: 12, hand_over: 3, submit: 2, take_s
 
 
 def draw_deed(rng: Random) -> Deed:
-    """Mostly a change of members, for it has the most ways to end."""
+    """Return a random action. Membership changes are the most likely because they have the most outcomes."""
     return rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]

@@ -1,10 +1,8 @@
-"""Which story an episode tells.  Each leaves its trouble for the fault to end.
+"""The scripts that an episode can run.
 
-Stories in which a server dies between two writes, and is back at once.
-
-Stories in which nobody is lost, and something is slow while much is asked.
-
-Stories in which servers are lost for a while, and the others go on without them.
+There are three groups: a server crashes between two writes and restarts immediately; a component is slow
+under load; or some servers are unavailable while the rest continue. Scripts do not clean up after themselves,
+because ``Episodes`` heals the cluster.
 """
 
 from __future__ import annotations
@@ -39,23 +37,23 @@ if TYPE_CHECKING:
     from ...cluster import SimServer
 
 Story = Callable[[Stage, "SimServer", Random], None]
-"""Is given the leader."""
+"""A function that runs one episode, given the stage, the current leader and a random stream."""
 
 
-_ELECTIONS = 6  # election timeouts that a story waits for a leader; whether one has to come, the judge says
+_ELECTIONS = 6  # election timeouts to wait for a leader; the checker decides whether one is required
 _LOSSES = (*Loss, Loss.WITHOUT_POWER, Loss.DEAF)
 _SILENT = (Loss.KILLED, Loss.WITHOUT_POWER, Loss.FROZEN, Loss.CUT_OFF)
 
 
 def interruption(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """A server dies in the middle of its part in what a leader was asked for, and is back at once."""
+    """Crash and immediately restart a server while it takes part in a request to the leader."""
     stage.cluster.clients_wait = True
     subject = draw_deed(rng)(stage, leader, rng)
     stage.interrupt_again_and_again(rng.choice([leader, subject, subject, subject]), rng)
 
 
 def newcomer(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """A server with an empty disk dies again and again while it is added."""
+    """Repeatedly crash a server with an empty disk while it is being added."""
     stage.cluster.clients_wait = True
     server = empty_server(stage)
     if server is not None:
@@ -64,14 +62,14 @@ def newcomer(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def bootstrap(stage: Stage, rng: Random) -> None:
-    """All disks are empty; a server that runs is given the list of members, and dies of it."""
+    """Wipe all servers, then crash one of them while it runs ``bootstrap_cluster``."""
     cluster = stage.cluster
     for server in cluster.servers.values():
         cluster.renew(server)
     server = rng.choice(stage.voters())
 
     def ask(raft: Raft) -> None:
-        with suppress(CantBootstrapError):  # it got far enough the first time
+        with suppress(CantBootstrapError):  # the first attempt had already stored its state
             raft.bootstrap_cluster(cluster.configuration).result()
 
     cluster.scheduler.spawn(f"user-{server.id}-bootstrap", partial(ask, server.raft), server.group)
@@ -80,7 +78,7 @@ def bootstrap(stage: Stage, rng: Random) -> None:
 
 
 def arrival(stage: Stage, rng: Random) -> None:
-    """All disks are empty, and all servers are started with the list of members; each dies as it begins."""
+    """Wipe all servers, start them with the initial configuration, and crash each one during bootstrap."""
     cluster = stage.cluster
     for server in cluster.servers.values():
         cluster.renew(server)
@@ -99,7 +97,7 @@ def _arrive(stage: Stage, server: SimServer, step: int) -> None:
 
 
 def crowd(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """Readers of any patience, at a member that hears or applies late, while commands go on."""
+    """Send reads with various timeouts to a member that receives or applies entries late, under write load."""
     cluster, server = stage.cluster, rng.choice([leader, rng.choice(stage.followers(leader) or [leader])])
     server.fsm_delay = rng.choice([0.0, 0.01, 0.02])
     late = rng.choice([0.0, 0.1, 0.2, 0.3]) * cluster.config.leader_lease_timeout
@@ -108,7 +106,7 @@ def crowd(stage: Stage, leader: SimServer, rng: Random) -> None:
     stage.stumble(server, ["main", "read", "call", "fsm"], rng)
     if (
         server is not leader and rng.random() < 0.5
-    ):  # so that it knows read indexes before it has their entries
+    ):  # the follower then learns read indexes before it has the entries
         cluster.slow_disk(server, 0.03, lasting=0.1)
     stage.command(leader, 25, apart=0.004)
     for _ in range(rng.randint(4, 16)):
@@ -118,7 +116,7 @@ def crowd(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def flood(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """More commands than a slow state machine leaves room for, and then none."""
+    """Submit more commands than a slow state machine can queue, then stop."""
     stage.cluster.clients_wait = True
     rng.choice([leader, *stage.voters()]).fsm_delay = rng.choice([0.0005, 0.002])
     stage.command(leader, rng.randint(20, 70))
@@ -126,11 +124,11 @@ def flood(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def backlog(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """A state machine is far behind while its server comes to lead, is asked for snapshots, and hands over."""
+    """Transfer leadership to and from a server whose state machine lags, and request snapshots from it."""
     cluster, slow = stage.cluster, rng.choice(stage.voters())
     slow.fsm_delay = rng.choice([0.003, 0.01])
     if slow is not leader and rng.random() < 0.5:
-        cluster.restart(slow)  # it reads its backlog from the store
+        cluster.restart(slow)  # after a restart, the server reads its backlog from the log store
     stage.command(leader, rng.choice([0, 20]))
     for _ in range(rng.randint(3, 6)):
         now = cluster.current_leader()
@@ -149,7 +147,7 @@ def _transfer(target: str, raft: Raft) -> RaftFuture[None]:
 
 
 def slow_followers(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """Entries take longer than the leader's lease to be stored, and heartbeats are answered at once."""
+    """Make followers take longer than ``leader_lease_timeout`` to store entries, without delaying heartbeats."""
     cluster, seconds = stage.cluster, 1.2 * stage.cluster.config.leader_lease_timeout
 
     def disturb() -> None:
@@ -164,7 +162,7 @@ def slow_followers(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def stalled_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """One write of the leader's takes so long that another should lead."""
+    """Stall one of the leader's disk writes for long enough that another server should take over."""
     seconds = 3 * stage.cluster.config.election_timeout
     stage.cluster.slow_disk(leader, seconds, lasting=0.01)
     draw_deed(rng)(stage, leader, rng)
@@ -172,14 +170,15 @@ def stalled_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def restoration(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """The state is replaced while commands are committed, and often while readers wait for a state machine."""
+    """Perform a user restore while commands are committing, often while reads wait for a state machine."""
     cluster = stage.cluster
     state = draw_state(cluster, leader, rng, f"restored.{len(cluster.strikes)}")
     if state is None:
         return
     leader.fsm_delay = rng.choice([0.0, 0.002])
     for follower in stage.followers(leader):
-        # Far from the end of its lease: a leader that is lost with its restore needs a new disk.
+        # Stay well below leader_lease_timeout: a leader that steps down before its restore commits needs a
+        # new disk.
         late = rng.choice([0.05, 0.1, 0.1]) * cluster.config.leader_lease_timeout
         cluster.network.slow(follower.address, leader.address, late)
     stage.command(leader, 10, apart=0.002)
@@ -190,12 +189,13 @@ def restoration(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def _read_behind(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """Perhaps let reads be confirmed at the leader and a follower, whose state machines are far from there."""
+    """Half of the time, start reads on the leader and a follower while their state machines lag far behind."""
     if rng.random() < 0.5:
         return
     slow = [leader, rng.choice(stage.followers(leader) or [leader])]
     for server in slow:
-        server.fsm_delay = 0.003 if server is leader else 0.03  # a follower's snapshot comes much later
+        # The follower receives the snapshot much later.
+        server.fsm_delay = 0.003 if server is leader else 0.03
     stage.command(leader, 10)
     stage.pause(0.01)
     for server in slow:
@@ -204,13 +204,14 @@ def _read_behind(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def cut_short(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """What a leader was asked for gets to some of the others, and then servers are lost."""
+    """Let a request to the leader reach only some followers, then take servers down."""
     deed, raft = draw_deed(rng), leader.raft
     members = raft._state.configurations.latest_index
     if rng.random() < 0.2:
         stage.stumble(leader, ["main", "fsm", "notify"], rng)
     subject = deed(stage, leader, rng)
-    if deed is change_members and rng.random() < 0.8:  # else a new voter is still catching up
+    # otherwise, interrupt while a new voter is still catching up
+    if deed is change_members and rng.random() < 0.8:
         stage.wait(lambda: raft._state.configurations.latest_index != members, 4 * SOON)
     if deed is hand_over and rng.random() < 0.7:
         watched = rng.choice([leader, subject])
@@ -234,7 +235,7 @@ def cut_short(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def _lose_all_that_may_go(stage: Stage, rng: Random) -> None:
-    """Those who are left can just elect a leader, so that none of them may refuse."""
+    """Take servers down until the rest can only just elect a leader, so that every remaining vote is needed."""
     well, judge = stage.well(), stage.cluster.judge
     for server in rng.sample(well, len(well)):
         if can_elect({one.id: judge.seen(one.id) for one in stage.well() if one is not server}):
@@ -242,7 +243,7 @@ def _lose_all_that_may_go(stage: Stage, rng: Random) -> None:
 
 
 def _lose_next_leader(stage: Stage, rng: Random) -> None:
-    """As soon as it is elected, or a moment later."""
+    """Take the next leader down as soon as it is elected, or shortly afterward."""
     cluster, term = stage.cluster, stage.cluster.judge.last_term
     if stage.wait(lambda: cluster.judge.last_term > term, _ELECTIONS * cluster.config.election_timeout):
         stage.pause(rng.choice([0.0, 0.002, 0.008]))
@@ -250,9 +251,9 @@ def _lose_next_leader(stage: Stage, rng: Random) -> None:
 
 
 def _go_on_without(stage: Stage, former: SimServer, rng: Random) -> None:
-    """Judge those that are left; then ask ``former``, which may believe that it still leads."""
+    """Check the remaining servers, then send requests to ``former``, which may still consider itself leader."""
     stage.cluster.clients_wait = True
-    if former not in stage.well() and rng.random() < 0.25:  # its own program goes on
+    if former not in stage.well() and rng.random() < 0.25:  # its application keeps submitting commands
         stage.command(former, 30, apart=stage.cluster.config.leader_lease_timeout / 3)
     leader = stage.aftermath.check_leader(stage.well)
     stage.aftermath.check_answers()
@@ -270,7 +271,10 @@ def _go_on_without(stage: Stage, former: SimServer, rng: Random) -> None:
 
 
 def grown_apart(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """One follower has the latest entries, the others the latest term; it is back when as many go as may."""
+    """Give one follower the latest entries and the other servers the latest term.
+
+    That follower returns when as many servers as possible are down, so the election depends on it.
+    """
     cluster, others = stage.cluster, [one for one in stage.voters() if one is not leader]
     if len(others) < 2:
         return
@@ -296,7 +300,7 @@ def grown_apart(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def absence(stage: Stage, leader: SimServer, rng: Random) -> None:
-    """A follower misses something, which the log may not hold any more when it is back."""
+    """Take a follower down while the cluster makes progress and possibly compacts the entries that it missed."""
     away = rng.choice(stage.followers(leader) or [leader])
     if rng.random() < 0.3:
         stage.command(leader, 3)
@@ -319,7 +323,10 @@ def absence(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def _return_to_unreadable_snapshots(stage: Stage, away: SimServer) -> None:
-    """Whoever is to send one has to take another.  They can be read again before anybody starts from them."""
+    """Bring ``away`` back while all snapshots are unreadable, so that the leader must take a new one to send.
+
+    The snapshots are repaired before any server restarts from them.
+    """
     stage.aftermath.check_answers()
     disks = [server.disk for server in stage.well()]
     stage.bring_back(away)
@@ -343,14 +350,14 @@ STORIES: dict[Story, int] = {
     stalled_disk: 1,
     restoration: 2,
 }
-"""How often each is drawn, beside the others."""
+"""The relative frequency of each script."""
 
 BEGINNINGS = [bootstrap, arrival]
-"""For a cluster in which nothing has happened yet."""
+"""Scripts that require a brand-new cluster."""
 
 
 def tell_one(stage: Stage, rng: Random) -> None:
-    """A beginning while there may still be one, or any story once there is a leader."""
+    """Run a random script once there is a leader, or possibly a bootstrap script if the cluster is still new."""
     cluster = stage.cluster
     is_new = all(cluster.judge.seen(id).ballot.term <= 1 for id in cluster.servers)
     if is_new and len(cluster.strikes) <= 1 and rng.random() < 0.5:
@@ -362,6 +369,6 @@ def tell_one(stage: Stage, rng: Random) -> None:
     leader = stage.aftermath.check_leader(stage.well)
     if leader is not None:
         cluster.scheduler.note("episode", story.__name__.replace("_", " "), leader.id)
-        stage.pause(rng.random() * SOON)  # clients go on
+        stage.pause(rng.random() * SOON)  # let the clients run
         if leader.is_serving:
             story(stage, leader, rng)

@@ -1,4 +1,4 @@
-"""What an episode can do to a cluster, and take back."""
+"""The disruptions that an episode can apply to a cluster and later undo."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ if TYPE_CHECKING:
     from ...sim.tasks import SimTask
 
 SOON = 0.05
-"""Virtual seconds in which a leader that is well does what it is asked for."""
+"""Virtual seconds within which a healthy leader completes a request."""
 
 _ECHOED = AppendEntriesRequest | RequestVoteRequest | RequestPreVoteRequest | TimeoutNowRequest
 _ECHOES = 12
 _WRITES_WITHIN = 0.05  # virtual seconds
 _DEATHS = 6
 _STUMBLES = 5
-_STUMBLES_FOR = 0.015  # virtual seconds, at most
+_STUMBLES_FOR = 0.015  # virtual seconds
 
 
 class Loss(Enum):
-    """How a server is lost to the others."""
+    """A way in which a server becomes unavailable. The values are recorded in the scheduler's trace."""
 
     KILLED = "is killed"
     WITHOUT_POWER = "loses power"
@@ -50,45 +50,46 @@ class Loss(Enum):
 
 
 class Stage:
-    """A cluster, and who is lost to it at the moment.  For the thread of the fault.
+    """A cluster and the set of its servers that are currently unavailable. Use only from the fault's thread.
 
     Attributes:
-        aftermath: judges.
+        checks: The liveness checks to run after a disruption.
     """
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
         self.aftermath = Aftermath(cluster)
         self._lost: dict[SimServer, Loss] = {}
-        self._said: dict[tuple[str, str, type, bool], Any] = {}  # the latest request of each sort
+        # The latest request of each kind on each link.
+        self._said: dict[tuple[str, str, type, bool], Any] = {}
         cluster.network.watchers.append(self)
 
-    # -- looking -----------------------------------------------------------------------------------
+    # Inspection
 
     def well(self) -> list[SimServer]:
-        """Those that run, and reach each other."""
+        """Return the servers that are running and can reach each other."""
         return [one for one in self.cluster.servers.values() if one.is_serving and one not in self._lost]
 
     def voters(self) -> list[SimServer]:
-        """By the committed configuration."""
+        """Return the voters of the committed configuration."""
         return [self.cluster.servers[voter.id] for voter in self.cluster.judge.members.voters]
 
     def followers(self, leader: SimServer) -> list[SimServer]:
-        """The other members, with or without a vote."""
+        """Return all members other than ``leader``, including non-voters."""
         return [one for one in self.cluster.judge.roster.member_servers() if one is not leader]
 
     def wait(self, condition: Callable[[], object], seconds: float) -> bool:
-        """As exactly as the scheduler can; return whether it came true in time."""
+        """Wait up to ``seconds`` for ``condition`` to become true, and return whether it did."""
         return bool(condition()) or self.cluster.scheduler.wait_until(condition, self.cluster.now + seconds)
 
     def pause(self, seconds: float) -> None:
-        """Let ``seconds`` pass."""
+        """Sleep for ``seconds`` of virtual time."""
         self.cluster.scheduler.sleep(seconds)
 
-    # -- asking, without waiting for the answer ----------------------------------------------------
+    # Requests that do not wait for the response
 
     def ask(self, server: SimServer, kind: Kind, question: Question, target: str | None = None) -> None:
-        """Let a thread of the server's program ask; the judge looks at the answer."""
+        """Make an API call from an application thread on ``server``. The checker validates the result."""
         raft, questions = server.raft, self.cluster.judge.questions
 
         def ask() -> None:
@@ -99,7 +100,7 @@ class Stage:
             self.cluster.scheduler.spawn(f"user-{server.id}-{kind.value}", ask, server.group)
 
     def command(self, server: SimServer, count: int = 1, apart: float = 0.0) -> None:
-        """Let a thread of the server's program submit commands that change nothing, so many seconds ``apart``."""
+        """Submit ``count`` read-only commands from an application thread, ``interval`` seconds apart."""
         if server.is_serving:
             work = partial(self._submit, server, count, apart)
             self.cluster.scheduler.spawn(f"user-{server.id}-commands", work, server.group)
@@ -119,10 +120,10 @@ class Stage:
             if apart:
                 self.pause(apart)
 
-    # -- trouble -----------------------------------------------------------------------------------
+    # Disruptions
 
     def lose(self, server: SimServer, how: Loss) -> None:
-        """Until it is brought back; nothing if it is lost already."""
+        """Make the server unavailable until ``bring_back`` is called. Do nothing if it already is."""
         cluster = self.cluster
         if server in self._lost:
             return
@@ -135,7 +136,7 @@ class Stage:
         self._cut_links()
 
     def add_server(self) -> SimServer:
-        """One more, to whom those who are lost are lost as well."""
+        """Add a server to the cluster and apply the current partitions to it."""
         server = self.cluster.add_server()
         self._cut_links()
         return server
@@ -148,7 +149,7 @@ class Stage:
             cluster.network.cut(server, inwards + outwards)
 
     def bring_back(self, server: SimServer) -> None:
-        """However it was lost."""
+        """Make the server available again, regardless of how it was taken down."""
         self._lost.pop(server, None)
         self.cluster.network.mend(server)
         self.cluster.thaw(server)
@@ -156,7 +157,7 @@ class Stage:
             self.cluster.revive(server)
 
     def bring_all_back(self) -> None:
-        """End all trouble; clients ask for nothing until the episode is judged."""
+        """Undo all disruptions, and pause the clients until the episode has been checked."""
         cluster = self.cluster
         cluster.clients_wait = True
         cluster.scheduler.unhold(self)
@@ -169,9 +170,10 @@ class Stage:
         cluster.revive_all()
 
     def replace_the_stranded(self) -> None:
-        """Give a new disk to all who stand on a restore that the others went on without.
+        """Wipe every server that holds a user restore which the rest of the cluster never committed.
 
-        The next story must not find one: disks are not replaced while members change.
+        This cannot be left to the next episode, because disks must not be replaced during a membership
+        change.
         """
         cluster, judge = self.cluster, self.cluster.judge
         stranded = [
@@ -180,17 +182,21 @@ class Stage:
             if judge.restores.is_overtaken(judge.seen(server.id).disk, judge.committed)
         ]
         self._keep_lists_in_step()
-        for server in stranded:  # all at once, for each waits until it has heard every other voter
+        # Wipe them together, because each waits for a response from every other voter.
+        for server in stranded:
             cluster.wipe(server)
             cluster.revive(server)
 
     def _keep_lists_in_step(self) -> None:
-        """A server with a new disk would wait for ever for one that its list names, and that has left."""
+        """Set each member's initial configuration to the committed one.
+
+        Otherwise a server with a new disk would wait forever for a peer that has left the cluster.
+        """
         for server in self.cluster.judge.roster.member_servers():
             server.asks = self.cluster.judge.members
 
     def stumble(self, server: SimServer, threads: Sequence[str], rng: Random) -> None:
-        """For a while one of the server's ``threads`` wakes late now and then, so that short moments last."""
+        """Delay one of the server's ``threads`` a few times at random, to widen short race windows."""
         name = f"pyraft-{server.id}-{rng.choice(threads)}"
         for task in self.cluster.scheduler.tasks(server.group):
             if task.name == name:
@@ -207,21 +213,24 @@ class Stage:
             scheduler.unhold(rng)
 
     def interrupt(self, server: SimServer, step: int) -> bool:
-        """Kill the server in the write that follows ``step`` others; it starts again out of earshot.
+        """Kill the server during a disk write after ``step`` more writes, and restart it while it is
+        partitioned.
 
-        Returns whether there was such a write; the server is killed without one, too.
+        Returns:
+            Whether that write happened. If it does not happen in time, the server is killed anyway.
         """
         cluster, disk, seen = self.cluster, server.disk, self.cluster.judge.seen(server.id)
         aim = seen.steps + step
         lags = len(seen.logs) < len(
             cluster.judge.committed
-        )  # its leader may still wait for an earlier answer
+        )  # the leader may still be waiting for an earlier response
         seconds = _WRITES_WITHIN + (2 * cluster.config.election_timeout if lags else 0.0)
         came = self.wait(lambda: seen.steps >= aim and (disk.in_flight or disk.closing), seconds)
         if server in self._lost or not server.is_serving:
             return False
         self.lose(server, Loss.CUT_OFF)
-        lands, disk.lands = disk.lands, 0.0  # else it is as if it had died in the next one
+        # If the write survived, this would equal a crash in the next write.
+        lands, disk.lands = disk.lands, 0.0
         cluster.crash(server)
         disk.lands = lands
         cluster.revive(server)
@@ -230,7 +239,9 @@ class Stage:
         return came
 
     def interrupt_again_and_again(self, server: SimServer, rng: Random) -> None:
-        """Let it get through a write or two each time, until it has no more to make."""
+        """Crash the server repeatedly, allowing up to two writes each time, until it has nothing left to
+        write.
+        """
         step = rng.randint(0, 2)
         for _ in range(_DEATHS):
             if not self.interrupt(server, step):
@@ -238,27 +249,29 @@ class Stage:
             step = rng.choice([0, 1, 1, 1, 2])
 
     def keep_from(self, leader: SimServer, unreached: Iterable[SimServer], is_answered: bool) -> None:
-        """Nothing of the leader's gets to ``unreached``; unless it ``is_answered``, nothing at all gets to it."""
+        """Drop the leader's messages to ``unreached``. Unless ``allow_responses`` is true, drop all it
+        receives.
+        """
         cluster = self.cluster
         back = [] if is_answered else links_between(cluster, cluster.servers.values(), [leader])
         cluster.network.cut(self, links_between(cluster, [leader], list(unreached)) + back)
 
     def hold_entries(self, but_for: SimServer | None = None) -> None:
-        """Leaders send heartbeats and no entries."""
+        """Suspend the replicators, so that leaders send heartbeats but no entries, except to ``except_to``."""
         spared = "" if but_for is None else f"-repl-{but_for.id}"
         self.cluster.scheduler.hold(
             self, lambda task: "-repl-" in task.name and not (spared and task.name.endswith(spared))
         )
 
     def release(self) -> None:
-        """End ``keep_from`` and ``hold_entries``."""
+        """Undo ``isolate_from`` and ``hold_entries``."""
         self.cluster.network.mend(self)
         self.cluster.scheduler.unhold(self)
 
-    # -- messages that come late -------------------------------------------------------------------
+    # Delayed messages
 
     def echo(self, rng: Random) -> None:
-        """Requests of terms that their receivers have left arrive once more."""
+        """Redeliver requests whose term is lower than the receiver's current term."""
         judge = self.cluster.judge
         old = [
             (src, dst, request)
@@ -269,9 +282,9 @@ class Stage:
             self.cluster.network.deliver_again(src, dst, request, rng.random() * 0.01)
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
-        """As ``NetworkWatcher``."""
+        """Record requests for redelivery. Part of the ``NetworkWatcher`` protocol."""
         if isinstance(request, _ECHOED):
             self._said[src, dst, type(request), getattr(request, "is_heartbeat", False)] = request
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        """As ``NetworkWatcher``."""
+        """Do nothing. Part of the ``NetworkWatcher`` protocol."""
