@@ -73,7 +73,7 @@ def test_expiry_per_batch_diverges_after_partition():
 
 
 def test_restored_server_issues_token_twice():
-    with pytest.raises(AssertionError, match=r"restored_is_as_good_as_replayed.* returned 2; .* returned 3"):
+    with pytest.raises(AssertionError, match=r"restore_matches_replay.* returned 2, .* returned 3"):
         check_fsm(OmitsTokenCounter, COMMANDS)
 
 

@@ -59,9 +59,9 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
     """
     checked = _checked_commands(commands)
     _check_factory(factory)
-    for promise in PROMISES:
-        with checking("state machine", promise):
-            promise(_Bench(factory, checked))
+    for contract in CONTRACTS:
+        with checking("state machine", contract):
+            contract(_Bench(factory, checked))
 
 
 # Argument validation
@@ -102,10 +102,10 @@ def _check_factory(factory: Any) -> None:
         raise ConfigError(
             f"factory={factory!r} raised {error!r}; it must be callable without arguments"
         ) from error
-    for made in (first, second):
-        if not isinstance(made, FSM):
+    for instance in (first, second):
+        if not isinstance(instance, FSM):
             raise ConfigError(
-                f"factory={factory!r} returned {made!r}, which is not an instance of pyraft.FSM"
+                f"factory={factory!r} returned {instance!r}, which is not an instance of pyraft.FSM"
             )
     if first is second:
         raise ConfigError(
@@ -124,9 +124,7 @@ class _Bench:
         self.commands = commands
 
     def make(self) -> FSM:
-        """Create a state machine on another thread. A real server also applies commands on a different
-        thread.
-        """
+        """Create a state machine on a different thread than the one that will use it, as in a real server."""
         return cast(FSM, _on_another_thread(self.factory))
 
     def logs(self) -> list[Log]:
@@ -134,9 +132,7 @@ class _Bench:
         return _logs_of(self.commands)
 
     def fed(self, count: int | None = None) -> FSM:
-        """Return a new state machine that has applied the first ``count`` commands, or all of them by
-        default.
-        """
+        """Return a new state machine that has applied the first ``count`` commands (default: all)."""
         fsm = self.make()
         _feed(fsm, self.logs()[:count])
         return fsm
@@ -146,10 +142,10 @@ class _Bench:
         fsm = self.make()
         return _feed(fsm, self.logs()), _persisted(fsm.snapshot())
 
-    def cuts(self, most: int = _CUTS) -> list[int]:
+    def cuts(self, limit: int = _CUTS) -> list[int]:
         """Return up to ``limit`` evenly spaced command counts, including zero and the total."""
         count = len(self.commands)
-        return sorted({round(step * count / (most - 1)) for step in range(most)})
+        return sorted({round(step * count / (limit - 1)) for step in range(limit)})
 
     def compare(self, found: Sequence[str], wanted: Sequence[str], start: int, where: str) -> None:
         """Check that two lists of outcomes are equal. Both start at command number ``start``."""
@@ -167,17 +163,17 @@ class _Bench:
 class _Pipe(io.RawIOBase):
     """A non-seekable stream whose raw reads return at most ``chunk_size`` bytes."""
 
-    def __init__(self, data: bytes, at_once: int) -> None:
+    def __init__(self, data: bytes, chunk_size: int) -> None:
         super().__init__()
         self._data = data
         self._position = 0
-        self._at_once = at_once
+        self._chunk_size = chunk_size
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        part = self._data[self._position : self._position + min(len(buffer), self._at_once)]
+        part = self._data[self._position : self._position + min(len(buffer), self._chunk_size)]
         buffer[: len(part)] = part
         self._position += len(part)
         return len(part)
@@ -191,21 +187,21 @@ def _restore(fsm: FSM, data: bytes) -> FSM:
 
 def _differ(found: bytes, wanted: bytes) -> str:
     """Describe the first difference between two snapshots, with the surrounding bytes."""
-    place = next(
+    offset = next(
         (i for i, (a, b) in enumerate(zip(found, wanted, strict=False)) if a != b),
         min(len(found), len(wanted)),
     )
-    start = max(place - 20, 0)
+    start = max(offset - 20, 0)
     return (
-        f"the snapshots differ at byte {place}: got {found[start : place + 40]!r}, expected "
-        f"{wanted[start : place + 40]!r}"
+        f"the snapshots differ at byte {offset}: got {found[start : offset + 40]!r}, expected "
+        f"{wanted[start : offset + 40]!r}"
     )
 
 
 # Contracts
 
 
-def a_command_stops_no_server(bench: _Bench) -> None:
+def commands_are_not_fatal(fixture: _Bench) -> None:
     """Every command returns a result or raises an exception for which is_fatal() returns False.
 
     A command that stops one server stops them all, because each applies it, and does so again after a
@@ -213,29 +209,29 @@ def a_command_stops_no_server(bench: _Bench) -> None:
     command from apply_batch(). If every command is rejected, nothing can be checked: pass valid commands, and
     make sure that the state machine is not tied to the thread that created it.
     """
-    outcomes = _feed(bench.make(), bench.logs())
+    outcomes = _feed(fixture.make(), fixture.logs())
     if all(outcome.startswith("raised ") for outcome in outcomes):
         raise _Broken(f"every command was rejected; the first {short(outcomes[0])}")
 
 
-def a_snapshot_is_bytes_or_written_to_its_sink(bench: _Bench) -> None:
+def snapshot_is_serializable(fixture: _Bench) -> None:
     """snapshot() returns bytes, or an FSMSnapshot whose persist() either writes bytes to its sink or raises.
 
     persist() runs on another thread, and the sink may be a file, a stream or memory, so use only its write()
     and close() methods. A snapshot that was canceled or never written cannot be restored.
     """
-    for cut in (0, len(bench.commands)):
-        _persisted(bench.fed(cut).snapshot())
+    for cut in (0, len(fixture.commands)):
+        _persisted(fixture.fed(cut).snapshot())
 
 
-def entries_are_left_as_they_are(bench: _Bench) -> None:
+def apply_does_not_modify_entries(fixture: _Bench) -> None:
     """apply() does not modify the Log that it receives.
 
     The object is shared with other threads, which may be sending it to a follower or writing it to disk. Copy
     any data that you need to change.
     """
-    given, as_given = bench.logs(), bench.logs()
-    _feed(bench.make(), given)
+    given, as_given = fixture.logs(), fixture.logs()
+    _feed(fixture.make(), given)
     for number, (log, before) in enumerate(zip(given, as_given, strict=True)):
         if log != before or log.encoded != before.encoded:
             raise _Broken(
@@ -243,23 +239,23 @@ def entries_are_left_as_they_are(bench: _Bench) -> None:
             )
 
 
-def equal_logs_give_equal_states(bench: _Bench) -> None:
+def apply_is_deterministic(fixture: _Bench) -> None:
     """The same commands produce the same results and the same state on every server.
 
     A replicated state machine depends on this (Raft paper, §2), and Raft never repairs a server whose state
     has diverged. Do not use clocks, random numbers, set iteration order, or mutable class or module
     attributes. Have the proposer put such values into the command instead.
     """
-    outcomes, snapshot = bench.expected()
-    for again in ("a second instance", "a third instance"):
-        fsm = bench.make()
+    outcomes, snapshot = fixture.expected()
+    for label in ("a second instance", "a third instance"):
+        fsm = fixture.make()
         with other_clock_and_chance(_modules_of(fsm)):
-            found = _feed(fsm, bench.logs())
-        bench.compare(found, outcomes, 0, f"in {again} with a different clock and random seed")
+            found = _feed(fsm, fixture.logs())
+        fixture.compare(found, outcomes, 0, f"in {label} with a different clock and random seed")
         state = _persisted(fsm.snapshot())
         if state != snapshot:
             raise _Broken(
-                f"{again} with a different clock and random seed ended in a different state: "
+                f"{label} with a different clock and random seed ended in a different state: "
                 f"{_differ(state, snapshot)}"
             )
 
@@ -274,37 +270,37 @@ def _modules_of(fsm: FSM) -> list[ModuleType]:
     ]
 
 
-def an_answer_stays_as_it_is(bench: _Bench) -> None:
+def results_do_not_change(fixture: _Bench) -> None:
     """A result returned by apply() does not change when later commands are applied.
 
     The caller reads the result on another thread while the state machine continues. Return a copy of any
     mutable part of the state.
     """
-    fsm = bench.make()
-    answers: list[tuple[str, Any]] = []
+    fsm = fixture.make()
+    results: list[tuple[str, Any]] = []
     texts: list[str] = []
-    for log in bench.logs():
-        answers.append(_apply(fsm, log))
-        texts.append(_outcome(*answers[-1]))
-    bench.compare([_outcome(*answer) for answer in answers], texts, 0, "after all commands were applied")
+    for log in fixture.logs():
+        results.append(_apply(fsm, log))
+        texts.append(_outcome(*results[-1]))
+    fixture.compare([_outcome(*result) for result in results], texts, 0, "after all commands were applied")
 
 
-def batches_make_no_difference(bench: _Bench) -> None:
+def batching_is_equivalent(fixture: _Bench) -> None:
     """apply_batch() has the same effect as applying the commands one at a time, for any batch size.
 
     Batches differ between servers, because they depend on which entries each server sees committed together.
     """
-    if not isinstance(bench.make(), BatchingFSM):
+    if not isinstance(fixture.make(), BatchingFSM):
         return
-    outcomes, snapshot = bench.expected()
+    outcomes, snapshot = fixture.expected()
     for size in (len(outcomes), 2, 3, 64):
-        fsm = cast(BatchingFSM, bench.make())
-        logs, found = bench.logs(), []
+        fsm = cast(BatchingFSM, fixture.make())
+        logs, found = fixture.logs(), []
         for start in range(0, len(logs), size):
             batch = logs[start : start + size]
             for log, result in zip(batch, _batch(fsm, batch), strict=True):
                 found.append(_outcome(*_sorted_out(fsm, log, result)))
-        bench.compare(found, outcomes, 0, f"in batches of {size}")
+        fixture.compare(found, outcomes, 0, f"in batches of {size}")
         state = _persisted(fsm.snapshot())
         if state != snapshot:
             raise _Broken(
@@ -313,23 +309,23 @@ def batches_make_no_difference(bench: _Bench) -> None:
             )
 
 
-def a_snapshot_disturbs_nothing(bench: _Bench) -> None:
+def snapshot_has_no_side_effects(fixture: _Bench) -> None:
     """Taking, persisting or releasing a snapshot changes neither the state nor later results.
 
     Servers take snapshots at different times, or not at all. release() is always called, even if the snapshot
     was not persisted.
     """
-    outcomes, snapshot = bench.expected()
-    fsm = bench.make()
+    outcomes, snapshot = fixture.expected()
+    fsm = fixture.make()
     found = []
-    for number, log in enumerate(bench.logs()):
+    for number, log in enumerate(fixture.logs()):
         captured = fsm.snapshot()
         if number % 2 and isinstance(captured, FSMSnapshot):
             captured.release()
         else:
             _persisted(captured)
         found.append(_outcome(*_apply(fsm, log)))
-    bench.compare(found, outcomes, 0, "with a snapshot before each command")
+    fixture.compare(found, outcomes, 0, "with a snapshot before each command")
     for when in ("first", "second"):
         state = _persisted(fsm.snapshot())
         if state != snapshot:
@@ -339,121 +335,122 @@ def a_snapshot_disturbs_nothing(bench: _Bench) -> None:
             )
 
 
-def a_snapshot_is_of_the_moment_it_was_taken(bench: _Bench) -> None:
+def snapshot_is_point_in_time(fixture: _Bench) -> None:
     """An FSMSnapshot persists the state as of the snapshot() call, without the effects of later commands.
 
     persist() runs on its own thread while commands continue to be applied. The snapshot is labeled with the
     last index applied before it, so a server restored from it applies the later commands again
     (hashicorp/raft, FSM.Snapshot). Copy the state, or share only data that is never modified in place.
     """
-    for cut in bench.cuts():
-        wanted = _persisted(bench.fed(cut).snapshot())
-        fsm = bench.fed(cut)
+    for cut in fixture.cuts():
+        wanted = _persisted(fixture.fed(cut).snapshot())
+        fsm = fixture.fed(cut)
         captured = fsm.snapshot()
-        _feed(fsm, bench.logs()[cut:])
+        _feed(fsm, fixture.logs()[cut:])
         found = _persisted(captured)
         if found != wanted:
             raise _Broken(
                 f"a snapshot taken after {cut} commands had changed when it was persisted after "
-                f"{len(bench.commands)}: {_differ(found, wanted)}"
+                f"{len(fixture.commands)}: {_differ(found, wanted)}"
             )
 
 
-def restored_is_as_good_as_replayed(bench: _Bench) -> None:
-    """A state machine restored from a snapshot has the same state and behavior as one that applied the
-    commands.
+def restore_matches_replay(fixture: _Bench) -> None:
+    """A state machine restored from a snapshot is equivalent to one that applied the commands.
 
     A lagging follower receives a snapshot and the commands after it (Raft paper, §7), so it loses any state
     that the snapshot omits. Include every attribute that apply() uses.
     """
-    outcomes, snapshot = bench.expected()
-    for cut in bench.cuts():
-        taken = _persisted(bench.fed(cut).snapshot())
-        _expect_same(bench, _restore(bench.make(), taken), cut, (outcomes, snapshot), "a new instance", taken)
+    outcomes, snapshot = fixture.expected()
+    for cut in fixture.cuts():
+        taken = _persisted(fixture.fed(cut).snapshot())
+        _expect_same(
+            fixture, _restore(fixture.make(), taken), cut, (outcomes, snapshot), "a new instance", taken
+        )
 
 
-def restore_replaces_everything(bench: _Bench) -> None:
+def restore_discards_previous_state(fixture: _Bench) -> None:
     """restore() discards all previous state.
 
     A lagging follower is restored while it holds an older state (hashicorp/raft, FSM.Restore: "must discard
     any previous state"). Assign every attribute instead of updating it.
     """
-    outcomes, snapshot = bench.expected()
-    count = len(bench.commands)
-    for cut in bench.cuts(5):
-        taken = _persisted(bench.fed(cut).snapshot())
-        used = [("an instance that applied every command", bench.fed())]
-        other = bench.make()
-        _feed(other, _logs_of(bench.commands[::-1]))
+    outcomes, snapshot = fixture.expected()
+    count = len(fixture.commands)
+    for cut in fixture.cuts(5):
+        taken = _persisted(fixture.fed(cut).snapshot())
+        used = [("an instance that applied every command", fixture.fed())]
+        other = fixture.make()
+        _feed(other, _logs_of(fixture.commands[::-1]))
         used.append((f"an instance that applied the {count} commands in reverse", other))
-        for who, fsm in used:
-            _expect_same(bench, _restore(fsm, taken), cut, (outcomes, snapshot), who, taken)
+        for label, fsm in used:
+            _expect_same(fixture, _restore(fsm, taken), cut, (outcomes, snapshot), label, taken)
 
 
 def _expect_same(
-    bench: _Bench, restored: FSM, cut: int, wanted: tuple[list[str], bytes], who: str, taken: bytes
+    fixture: _Bench, restored: FSM, cut: int, wanted: tuple[list[str], bytes], label: str, taken: bytes
 ) -> None:
     """Check that ``restored`` has the state after ``cut`` commands and then produces the ``wanted`` outcomes."""
-    where = f"{who} and was restored from a snapshot after {cut} commands"
+    where = f"{label}, restored from a snapshot after {cut} commands"
     state = _persisted(restored.snapshot())
     if state != taken:
-        raise _Broken(f"{where} has a different state: {_differ(state, taken)}")
-    bench.compare(_feed(restored, bench.logs()[cut:]), wanted[0][cut:], cut, f"in {where}")
+        raise _Broken(f"{where}, has a different state: {_differ(state, taken)}")
+    fixture.compare(_feed(restored, fixture.logs()[cut:]), wanted[0][cut:], cut, f"in {where}")
     state = _persisted(restored.snapshot())
     if state != wanted[1]:
-        raise _Broken(f"{where} ended in a different state: {_differ(state, wanted[1])}")
+        raise _Broken(f"{where}, ended in a different state: {_differ(state, wanted[1])}")
 
 
-def restore_reads_to_the_end(bench: _Bench) -> None:
+def restore_handles_short_reads(fixture: _Bench) -> None:
     """restore() reads its entire source or raises. It never succeeds with partial data.
 
     The source is not seekable and can be read only once. Some readers return fewer bytes than requested, so
     call read() without a size, or in a loop until it returns b"".
     """
-    taken = _persisted(bench.fed().snapshot())
-    for at_once in (1, 7):
-        fsm = bench.fed(len(bench.commands) // 2)
+    taken = _persisted(fixture.fed().snapshot())
+    for chunk_size in (1, 7):
+        fsm = fixture.fed(len(fixture.commands) // 2)
         try:
-            fsm.restore(cast(BinaryIO, _Pipe(taken, at_once)))
+            fsm.restore(cast(BinaryIO, _Pipe(taken, chunk_size)))
         except Exception:  # noqa: S112  (it has noticed)
             continue
         state = _persisted(fsm.snapshot())
         if state != taken:
             raise _Broken(
-                f"restore() loaded a partial state from a source that returns {at_once} bytes per read: "
+                f"restore() loaded a partial state from a source that returns {chunk_size} bytes per read: "
                 f"{_differ(state, taken)}"
             )
 
 
-def every_process_agrees(bench: _Bench) -> None:
+def deterministic_across_processes(fixture: _Bench) -> None:
     """A process with a different hash seed, clock and time zone produces the same results and final state.
 
     Each server is a separate process. Sort the items of a set wherever their order matters, including in
     snapshots. Take timestamps from the commands, and compute with them in UTC.
     """
-    outcomes, snapshot = bench.expected()
+    outcomes, snapshot = fixture.expected()
     for hash_seed in (1, 2):
         where = f"in a process with PYTHONHASHSEED={hash_seed} and a different clock and time zone"
         try:
-            found, state = live_elsewhere(bench.factory, [*map(_parts, bench.commands)], hash_seed)
+            found, state = live_elsewhere(fixture.factory, [*map(_parts, fixture.commands)], hash_seed)
         except NotReachable:
             return
-        bench.compare(found, outcomes, 0, where)
+        fixture.compare(found, outcomes, 0, where)
         if state != snapshot:
             raise _Broken(f"{where}, the final state differs: {_differ(state, snapshot)}")
 
 
-PROMISES: tuple[Callable[[_Bench], None], ...] = (
-    a_command_stops_no_server,
-    entries_are_left_as_they_are,
-    a_snapshot_is_bytes_or_written_to_its_sink,
-    equal_logs_give_equal_states,
-    an_answer_stays_as_it_is,
-    batches_make_no_difference,
-    a_snapshot_disturbs_nothing,
-    a_snapshot_is_of_the_moment_it_was_taken,
-    restored_is_as_good_as_replayed,
-    restore_replaces_everything,
-    restore_reads_to_the_end,
-    every_process_agrees,
+CONTRACTS: tuple[Callable[[_Bench], None], ...] = (
+    commands_are_not_fatal,
+    apply_does_not_modify_entries,
+    snapshot_is_serializable,
+    apply_is_deterministic,
+    results_do_not_change,
+    batching_is_equivalent,
+    snapshot_has_no_side_effects,
+    snapshot_is_point_in_time,
+    restore_matches_replay,
+    restore_discards_previous_state,
+    restore_handles_short_reads,
+    deterministic_across_processes,
 )

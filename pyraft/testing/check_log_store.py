@@ -24,17 +24,17 @@ from .conformance.log_store import (
     _expect_log,
     _expect_missing,
     _Reader,
-    a_range_is_limited_by_index_and_bytes,
-    a_refused_write_changes_nothing,
-    an_entry_once_read_stays_as_it_is,
-    configurations_are_found_without_a_scan,
-    gaps_are_refused_or_kept,
-    large_batches_are_stored_whole,
+    configuration_indexes_match_log,
+    gaps_are_rejected_or_preserved,
+    get_logs_respects_limits,
+    integers_round_trip,
+    large_batches_round_trip,
     log,
-    log_and_values_do_not_mix,
+    log_and_values_are_independent,
     logs,
-    numbers_come_back,
-    values_come_back,
+    rejected_write_has_no_effect,
+    returned_entries_do_not_change,
+    values_round_trip,
 )
 
 
@@ -57,17 +57,17 @@ def check_log_store(
         ConfigError: ``open_store`` or ``directory`` is invalid.
     """
     _check_arguments(open_store, directory)
-    for promise in PROMISES:
-        home = Path(directory) / promise.__name__
+    for contract in CONTRACTS:
+        home = Path(directory) / contract.__name__
         home.mkdir()
-        bench = _Bench(open_store, home, durable)
-        with checking("store", promise):
+        fixture = _Bench(open_store, home, durable)
+        with checking("store", contract):
             try:
-                promise(bench)
-                bench.close()
+                contract(fixture)
+                fixture.close()
             except Exception:
                 with suppress(Exception):  # report the first failure, not a later one from close()
-                    bench.close()
+                    fixture.close()
                 raise
 
 
@@ -80,10 +80,10 @@ def _check_arguments(open_store: Any, directory: Any) -> None:
         raise ConfigError(f"directory must be the path of an empty directory, got {directory!r}")
     if not Path(directory).is_dir():
         raise ConfigError(f"directory={str(directory)!r} is not a directory; create it first")
-    for promise in PROMISES:
-        if (Path(directory) / promise.__name__).exists():
+    for contract in CONTRACTS:
+        if (Path(directory) / contract.__name__).exists():
             raise ConfigError(
-                f"{promise.__name__} already exists in {str(directory)!r}; pass an empty directory"
+                f"{contract.__name__} already exists in {str(directory)!r}; pass an empty directory"
             )
     with TemporaryDirectory() as home:
         try:
@@ -100,16 +100,16 @@ def _check_arguments(open_store: Any, directory: Any) -> None:
 # LogStore contracts
 
 
-def a_new_store_is_empty(bench: _Bench) -> None:
+def new_store_is_empty(fixture: _Bench) -> None:
     """A new store has no entries, and its first and last index are 0.
 
     A server that finds entries starts from them instead of being bootstrapped.
     """
-    bench.holds([], "opening a new store")
-    _expect_missing(bench.store, [0, 1, 2**32])
+    fixture.holds([], "opening a new store")
+    _expect_missing(fixture.store, [0, 1, 2**32])
 
 
-def every_field_comes_back(bench: _Bench) -> None:
+def all_fields_round_trip(fixture: _Bench) -> None:
     """An entry is read back with the same index, term, type, data, extensions and appended_at.
 
     The leader replicates what it reads from its store, so a field lost there is lost on every server. The
@@ -121,44 +121,44 @@ def every_field_comes_back(bench: _Bench) -> None:
         Log(3, 2**40, LogType.BARRIER, b"", b"e"),
         Log(4, 2**40, LogType.COMMAND, bytes(range(256)) * 4096, b"", 1),
     ]
-    bench.store.store_logs(stored[:3])
-    bench.store.store_log(stored[3])
-    bench.holds(stored, "storing four entries with all fields set")
+    fixture.store.store_logs(stored[:3])
+    fixture.store.store_log(stored[3])
+    fixture.holds(stored, "storing four entries with all fields set")
 
 
-def what_was_stored_survives_reopening(bench: _Bench) -> None:
+def writes_survive_reopening(fixture: _Bench) -> None:
     """A completed write is still present after the store is closed and reopened.
 
     An acknowledged entry counts toward a quorum (Raft paper, Figure 2: persistent state, "updated on stable
     storage before responding to RPCs").
     """
     for index in (1, 2, 3):
-        bench.store.store_log(log(index))
-        bench.reopen()
-    bench.store.store_logs(logs(4, 9))
-    bench.store.delete_range(1, 2)
-    bench.holds(logs(3, 9), "storing 1 to 9 and deleting 1 and 2")
+        fixture.store.store_log(log(index))
+        fixture.reopen()
+    fixture.store.store_logs(logs(4, 9))
+    fixture.store.delete_range(1, 2)
+    fixture.holds(logs(3, 9), "storing 1 to 9 and deleting 1 and 2")
 
 
-def what_was_stored_survives_a_kill(bench: _Bench) -> None:
+def what_was_stored_survives_a_kill(fixture: _Bench) -> None:
     """A completed write survives the process being killed. Durability must not depend on close().
 
     A killed server never closes its store (Raft paper, Figure 2: persistent state). This contract is checked
     in a subprocess, and only if open_store is importable.
     """
-    if not bench.durable:
+    if not fixture.durable:
         return
-    home = bench.home / "killed"
+    home = fixture.home / "killed"
     home.mkdir()
     try:
-        is_stable = call_elsewhere(_write_and_die, bench.open_store, str(home))
+        is_stable = call_elsewhere(_write_and_die, fixture.open_store, str(home))
     except NotReachable:
         return
-    bench.close()
-    bench.home, bench.store = home, bench.open_store(home)
-    bench.holds([*logs(2, 19), *logs(20, 29, term=3)], "killing the process right after its writes")
+    fixture.close()
+    fixture.home, fixture.store = home, fixture.open_store(home)
+    fixture.holds([*logs(2, 19), *logs(20, 29, term=3)], "killing the process right after its writes")
     if is_stable:
-        _expect(bench.store.get(b"vote"), b"n1", "get() of a value set right before the process was killed")
+        _expect(fixture.store.get(b"vote"), b"n1", "get() of a value set right before the process was killed")
 
 
 def _write_and_die(load: Callable[[], Any], home: str) -> bool:
@@ -177,58 +177,61 @@ def _write_and_die(load: Callable[[], Any], home: str) -> bool:
 _kept_open: list[Any] = []
 
 
-def what_is_given_is_the_callers_again(bench: _Bench) -> None:
+def lists_are_not_shared_with_caller(fixture: _Bench) -> None:
     """The caller may modify the list that it passed to a completed write, and any list that a read returned.
 
     pyraft reuses the list for the next batch. If a store keeps that list or returns an internal one, entries
     that count toward a quorum can change.
     """
-    for write, batch in ((bench.store.store_logs, logs(1, 9)), (bench.store.replace_suffix, logs(8, 12, 2))):
+    for write, batch in (
+        (fixture.store.store_logs, logs(1, 9)),
+        (fixture.store.replace_suffix, logs(8, 12, 2)),
+    ):
         write(batch)
         batch.clear()
-    found = bench.store.get_logs(1, 12, NO_LIMIT)
+    found = fixture.store.get_logs(1, 12, NO_LIMIT)
     found.clear()
-    bench.holds([*logs(1, 7), *logs(8, 12, term=2)], "clearing the lists that were passed in and returned")
+    fixture.holds([*logs(1, 7), *logs(8, 12, term=2)], "clearing the lists that were passed in and returned")
 
 
-def indexes_sort_as_numbers(bench: _Bench) -> None:
+def indexes_sort_numerically(fixture: _Bench) -> None:
     """Entries are ordered numerically by index, for indexes of any size.
 
     Keys that sort as text or as little-endian bytes are out of order (for example, 256 before 2).
     last_index() is then wrong, and the server overwrites entries that it has acknowledged.
     """
     for first in (1, 250, 65530, 2**32 - 5):
-        bench.store.store_logs(logs(first, first + 12))
-        bench.holds(logs(first, first + 12), f"storing {first} to {first + 12} in an empty log")
-        bench.store.delete_range(first, first + 12)
+        fixture.store.store_logs(logs(first, first + 12))
+        fixture.holds(logs(first, first + 12), f"storing {first} to {first + 12} in an empty log")
+        fixture.store.delete_range(first, first + 12)
 
 
-def a_log_may_begin_anywhere(bench: _Bench) -> None:
+def empty_log_accepts_any_index(fixture: _Bench) -> None:
     """An empty log accepts any first index, including after all its entries were deleted.
 
     After a snapshot is installed, the log continues from the snapshot's last index (Raft paper, §7).
     """
-    bench.store.store_logs(logs(1000, 1003))
-    bench.holds(logs(1000, 1003), "storing 1000 to 1003 in a new store")
-    bench.store.delete_range(1000, 1003)
-    bench.holds([], "deleting all entries")
-    bench.store.store_logs(logs(7, 8))
-    bench.holds(logs(7, 8), "storing 7 and 8 after all entries were deleted")
+    fixture.store.store_logs(logs(1000, 1003))
+    fixture.holds(logs(1000, 1003), "storing 1000 to 1003 in a new store")
+    fixture.store.delete_range(1000, 1003)
+    fixture.holds([], "deleting all entries")
+    fixture.store.store_logs(logs(7, 8))
+    fixture.holds(logs(7, 8), "storing 7 and 8 after all entries were deleted")
 
 
-def a_missing_entry_is_log_not_found(bench: _Bench) -> None:
+def missing_entry_raises_log_not_found(fixture: _Bench) -> None:
     """Reading a missing entry raises LogNotFoundError with the entry's index.
 
     The replicator responds to this error by sending a snapshot, and treats any other error as a disk failure
     (hashicorp/raft compares ErrLogNotFound by identity).
     """
-    bench.store.store_logs(logs(5, 8))
-    _expect_missing(bench.store, [0, 1, 4, 9, 2**40])
-    bench.store.delete_range(5, 6)
-    _expect_missing(bench.store, [5, 6])
+    fixture.store.store_logs(logs(5, 8))
+    _expect_missing(fixture.store, [0, 1, 4, 9, 2**40])
+    fixture.store.delete_range(5, 6)
+    _expect_missing(fixture.store, [5, 6])
     for first, last in ((1, 8), (6, 7), (7, 9), (9, 12), (8, 7)):
         try:
-            found = bench.store.get_logs(first, last, NO_LIMIT)
+            found = fixture.store.get_logs(first, last, NO_LIMIT)
         except LogNotFoundError:
             continue
         raise _Broken(
@@ -237,107 +240,109 @@ def a_missing_entry_is_log_not_found(bench: _Bench) -> None:
         )
 
 
-def storing_replaces_entries_of_the_same_index(bench: _Bench) -> None:
+def store_logs_overwrites_same_index(fixture: _Bench) -> None:
     """store_logs() overwrites entries with the same indexes and leaves all others unchanged.
 
     A follower replaces a conflicting entry with the leader's (Raft paper, Figure 2, AppendEntries step 3). If
     the store kept the old entry, the server would apply a different command than the rest of the cluster.
     """
-    bench.store.store_logs(logs(1, 6))
-    bench.store.store_logs(logs(3, 4, term=2))
-    bench.holds([*logs(1, 2), *logs(3, 4, term=2), *logs(5, 6)], "overwriting 3 and 4 in a log of 1 to 6")
-    bench.store.store_logs(logs(6, 8, term=3))
-    bench.holds(
+    fixture.store.store_logs(logs(1, 6))
+    fixture.store.store_logs(logs(3, 4, term=2))
+    fixture.holds([*logs(1, 2), *logs(3, 4, term=2), *logs(5, 6)], "overwriting 3 and 4 in a log of 1 to 6")
+    fixture.store.store_logs(logs(6, 8, term=3))
+    fixture.holds(
         [*logs(1, 2), *logs(3, 4, term=2), log(5), *logs(6, 8, term=3)],
         "storing 6 to 8 in a log that ends at 6",
     )
 
 
-def both_ends_of_a_range_are_deleted(bench: _Bench) -> None:
+def delete_range_is_inclusive(fixture: _Bench) -> None:
     """delete_range() includes both ``first`` and ``last``, and ignores indexes that are not in the log.
 
     See hashicorp/raft, LogStore: "the range is inclusive". A leftover entry may conflict with the leader's
     log.
     """
-    bench.store.store_logs(logs(1, 20))
-    bench.store.delete_range(1, 3)
-    bench.holds(logs(4, 20), "deleting 1 to 3 from a log of 1 to 20")
-    bench.store.delete_range(18, 20)
-    bench.holds(logs(4, 17), "deleting 18 to 20 from a log of 4 to 20")
-    bench.store.delete_range(17, 99)
-    bench.store.delete_range(0, 4)
-    bench.holds(logs(5, 16), "deleting 17 to 99 and 0 to 4 from a log of 4 to 17")
-    bench.store.delete_range(50, 60)
-    bench.store.delete_range(9, 8)
-    bench.holds(logs(5, 16), "deleting 50 to 60 and 9 to 8 from a log of 5 to 16")
-    bench.store.delete_range(1, 99)
-    bench.store.delete_range(1, 99)
-    bench.holds([], "deleting all entries twice")
+    fixture.store.store_logs(logs(1, 20))
+    fixture.store.delete_range(1, 3)
+    fixture.holds(logs(4, 20), "deleting 1 to 3 from a log of 1 to 20")
+    fixture.store.delete_range(18, 20)
+    fixture.holds(logs(4, 17), "deleting 18 to 20 from a log of 4 to 20")
+    fixture.store.delete_range(17, 99)
+    fixture.store.delete_range(0, 4)
+    fixture.holds(logs(5, 16), "deleting 17 to 99 and 0 to 4 from a log of 4 to 17")
+    fixture.store.delete_range(50, 60)
+    fixture.store.delete_range(9, 8)
+    fixture.holds(logs(5, 16), "deleting 50 to 60 and 9 to 8 from a log of 5 to 16")
+    fixture.store.delete_range(1, 99)
+    fixture.store.delete_range(1, 99)
+    fixture.holds([], "deleting all entries twice")
 
 
-def a_replaced_suffix_leaves_nothing_behind(bench: _Bench) -> None:
+def replace_suffix_truncates_log(fixture: _Bench) -> None:
     """replace_suffix() deletes every existing entry at or after the index of the first new entry.
 
     All entries after a conflicting entry must be deleted too (Raft paper, Figure 2, AppendEntries step 3).
     """
-    bench.store.store_logs(logs(1, 300))
-    bench.store.replace_suffix(logs(2, 2, term=3))
-    bench.holds([log(1), log(2, 3)], "replacing 2 to 300 with one entry")
-    bench.store.replace_suffix(logs(3, 6, term=3))
-    bench.holds([log(1), *logs(2, 6, term=3)], "calling replace_suffix() with 3 to 6 on a log that ends at 2")
-    bench.store.replace_suffix(logs(1, 9, term=4))
-    bench.holds(logs(1, 9, term=4), "replacing the entire log")
+    fixture.store.store_logs(logs(1, 300))
+    fixture.store.replace_suffix(logs(2, 2, term=3))
+    fixture.holds([log(1), log(2, 3)], "replacing 2 to 300 with one entry")
+    fixture.store.replace_suffix(logs(3, 6, term=3))
+    fixture.holds(
+        [log(1), *logs(2, 6, term=3)], "calling replace_suffix() with 3 to 6 on a log that ends at 2"
+    )
+    fixture.store.replace_suffix(logs(1, 9, term=4))
+    fixture.holds(logs(1, 9, term=4), "replacing the entire log")
 
 
-def readers_meet_whole_entries(bench: _Bench) -> None:
+def concurrent_reads_are_consistent(fixture: _Bench) -> None:
     """A read that is concurrent with a write returns intact entries in order, or raises LogNotFoundError.
 
     The replicators and the FSM thread read while the main thread appends entries and compacts the log.
     """
-    bench.store.store_logs(logs(1, 200))
+    fixture.store.store_logs(logs(1, 200))
     done = threading.Event()
-    reader = _Reader(bench.store, done)
+    reader = _Reader(fixture.store, done)
     reader.start()
     try:
         for step in range(20):
-            bench.store.store_logs(logs(201 + 10 * step, 210 + 10 * step))
-            bench.store.delete_range(1 + 10 * step, 10 + 10 * step)
+            fixture.store.store_logs(logs(201 + 10 * step, 210 + 10 * step))
+            fixture.store.delete_range(1 + 10 * step, 10 + 10 * step)
     finally:
         done.set()
         reader.join()
     if reader.finding is not None:
         raise reader.finding
-    _expect_log(bench.store, logs(201, 400), "appending and deleting with a concurrent reader")
+    _expect_log(fixture.store, logs(201, 400), "appending and deleting with a concurrent reader")
 
 
-def close_may_be_called_again(bench: _Bench) -> None:
+def close_is_idempotent(fixture: _Bench) -> None:
     """close() is idempotent, because a server that fails partway through startup may close the store again."""
-    bench.store.store_log(log(1))
-    bench.store.close()
-    bench.store.close()
+    fixture.store.store_log(log(1))
+    fixture.store.close()
+    fixture.store.close()
 
 
-PROMISES: tuple[Callable[[_Bench], None], ...] = (
-    a_new_store_is_empty,
-    every_field_comes_back,
-    a_missing_entry_is_log_not_found,
-    what_was_stored_survives_reopening,
-    indexes_sort_as_numbers,
-    a_log_may_begin_anywhere,
-    storing_replaces_entries_of_the_same_index,
-    both_ends_of_a_range_are_deleted,
-    a_replaced_suffix_leaves_nothing_behind,
-    a_range_is_limited_by_index_and_bytes,
-    large_batches_are_stored_whole,
-    a_refused_write_changes_nothing,
-    an_entry_once_read_stays_as_it_is,
-    what_is_given_is_the_callers_again,
+CONTRACTS: tuple[Callable[[_Bench], None], ...] = (
+    new_store_is_empty,
+    all_fields_round_trip,
+    missing_entry_raises_log_not_found,
+    writes_survive_reopening,
+    indexes_sort_numerically,
+    empty_log_accepts_any_index,
+    store_logs_overwrites_same_index,
+    delete_range_is_inclusive,
+    replace_suffix_truncates_log,
+    get_logs_respects_limits,
+    large_batches_round_trip,
+    rejected_write_has_no_effect,
+    returned_entries_do_not_change,
+    lists_are_not_shared_with_caller,
     what_was_stored_survives_a_kill,
-    gaps_are_refused_or_kept,
-    configurations_are_found_without_a_scan,
-    readers_meet_whole_entries,
-    close_may_be_called_again,
-    values_come_back,
-    numbers_come_back,
-    log_and_values_do_not_mix,
+    gaps_are_rejected_or_preserved,
+    configuration_indexes_match_log,
+    concurrent_reads_are_consistent,
+    close_is_idempotent,
+    values_round_trip,
+    integers_round_trip,
+    log_and_values_are_independent,
 )

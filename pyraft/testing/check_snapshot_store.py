@@ -44,11 +44,11 @@ def check_snapshot_store(
     Raises:
         AssertionError: The store violates a contract. The message names and explains the contract.
     """
-    for promise in PROMISES:
-        home = Path(directory) / promise.__name__
+    for contract in CONTRACTS:
+        home = Path(directory) / contract.__name__
         home.mkdir()
-        with checking("store", promise):
-            promise(_Bench(open_store, home, durable))
+        with checking("store", contract):
+            contract(_Bench(open_store, home, durable))
 
 
 class _Bench:
@@ -106,28 +106,28 @@ def state(index: int, term: int = 1) -> bytes:
     return b"state of %d/%d" % (index, term)
 
 
-def a_new_store_is_empty(bench: _Bench) -> None:
+def new_store_is_empty(fixture: _Bench) -> None:
     """A new store lists no snapshots.
 
     A server that finds a snapshot starts from it instead of being bootstrapped.
     """
-    _expect(list(bench.store.list()), [], "list() of a new store")
+    _expect(list(fixture.store.list()), [], "list() of a new store")
 
 
-def a_snapshot_appears_when_it_is_closed(bench: _Bench) -> None:
+def snapshot_is_listed_after_close(fixture: _Bench) -> None:
     """A snapshot is listed after close() has returned, and not before.
 
     Listed snapshots are sent to followers and restored at startup, so a partial one would corrupt the state.
     """
-    sink = bench.begin(7)
+    sink = fixture.begin(7)
     for step in ("create()", "write()", "a second write()"):
-        _expect(list(bench.store.list()), [], f"list() after {step}")
+        _expect(list(fixture.store.list()), [], f"list() after {step}")
         sink.write(b"piece")
     sink.close()
-    bench.newest_is(sink.id, b"piece" * 3, "close()")
+    fixture.newest_is(sink.id, b"piece" * 3, "close()")
 
 
-def the_newest_comes_first(bench: _Bench) -> None:
+def newest_is_listed_first(fixture: _Bench) -> None:
     """list() is sorted numerically by term and then index, newest first, regardless of the order of closing.
 
     A server restores the first snapshot in the list. A snapshot installed by the leader must not be hidden by
@@ -135,31 +135,31 @@ def the_newest_comes_first(bench: _Bench) -> None:
     """
     newest = (0, 0)
     for term, index in ((1, 5), (1, 130), (1, 20), (1, 1000), (2, 3), (36, 2), (5, 999), (36, 1)):
-        id = bench.take(index, term)
+        id = fixture.take(index, term)
         newest = max(newest, (term, index))
         for _ in range(2):
-            found = bench.positions()
+            found = fixture.positions()
             _expect(found, sorted(found, reverse=True), "the order of list()")
             _expect(found[:1], [newest], f"list()[:1] after closing {id}")
-            bench.reopen()
+            fixture.reopen()
 
 
-def of_one_position_the_later_comes_first(bench: _Bench) -> None:
+def ties_are_listed_newest_first(fixture: _Bench) -> None:
     """Among snapshots with the same index and term, the one created last is listed first.
 
     recover_cluster writes a snapshot with a new configuration, possibly at the position of an existing one.
     It fails if the old one is listed first, because the server would start with the lost members.
     """
     for number in range(12):
-        sink = bench.begin(7)
+        sink = fixture.begin(7)
         sink.write(b"number %d" % number)
         sink.close()
-        bench.newest_is(
+        fixture.newest_is(
             sink.id, b"number %d" % number, f"closing snapshot {number} with the same index and term"
         )
 
 
-def every_field_comes_back(bench: _Bench) -> None:
+def all_fields_round_trip(fixture: _Bench) -> None:
     """The index, term, configuration, configuration index, size and version are read back unchanged.
 
     After the log is compacted, the snapshot is the only record of the cluster's membership (Raft paper, §7).
@@ -169,210 +169,212 @@ def every_field_comes_back(bench: _Bench) -> None:
         (2, 2**32 + 1, Configuration(), 0),
         (LARGEST, LARGEST, MEMBERS, LARGEST - 1),
     ):
-        sink = bench.store.create(1, index, term, members, members_index, bench.transport)
+        sink = fixture.store.create(1, index, term, members, members_index, fixture.transport)
         sink.write(state(index, term))
         sink.close()
         wanted = SnapshotMeta(sink.id, index, term, members, members_index, len(state(index, term)), 1)
         for _ in range(2):
-            _expect(bench.store.list()[0], wanted, "list()[0]")
-            meta, reader = bench.store.open(sink.id)
+            _expect(fixture.store.list()[0], wanted, "list()[0]")
+            meta, reader = fixture.store.open(sink.id)
             reader.close()
             _expect(meta, wanted, "the metadata returned by open()")
-            bench.reopen()
+            fixture.reopen()
 
 
-def every_listed_snapshot_can_be_opened(bench: _Bench) -> None:
+def listed_snapshots_can_be_opened(fixture: _Bench) -> None:
     """Every listed snapshot can be opened and contains the data that was written to it.
 
     If the newest snapshot is corrupt, the server starts from the next one.
     """
     for index in range(1, 8):
-        bench.take(index)
-        bench.reopen()
-        for meta in bench.store.list():
-            _expect(bench.read(meta.id), state(meta.index), f"the contents of the listed snapshot {meta.id}")
+        fixture.take(index)
+        fixture.reopen()
+        for meta in fixture.store.list():
+            _expect(
+                fixture.read(meta.id), state(meta.index), f"the contents of the listed snapshot {meta.id}"
+            )
 
 
-def a_cancelled_snapshot_leaves_nothing(bench: _Bench) -> None:
+def canceled_snapshot_is_not_listed(fixture: _Bench) -> None:
     """A canceled snapshot is never listed, and cancel() is idempotent.
 
     The server cancels a snapshot when the FSM fails or a transfer is interrupted.
     """
-    before = bench.take(3)
-    sink = bench.begin(9)
+    before = fixture.take(3)
+    sink = fixture.begin(9)
     sink.write(b"half a state")
     sink.cancel()
     sink.cancel()
-    bench.newest_is(before, state(3), "canceling a newer snapshot")
+    fixture.newest_is(before, state(3), "canceling a newer snapshot")
 
 
-def a_cancelled_snapshot_cannot_be_closed(bench: _Bench) -> None:
+def canceled_snapshot_cannot_be_closed(fixture: _Bench) -> None:
     """close() and write() raise after cancel(), and the snapshot is not listed.
 
     The server compacts the log once close() returns, and a canceled snapshot cannot replace those entries.
     """
-    sink = bench.begin(9)
+    sink = fixture.begin(9)
     sink.write(b"half a state")
     sink.cancel()
     _expect_error(sink.close, "close() after cancel()")
     _expect_error(lambda: sink.write(b"more"), "write() after cancel()")
-    _expect(list(bench.store.list()), [], "list() after cancel()")
+    _expect(list(fixture.store.list()), [], "list() after cancel()")
 
 
-def close_may_be_called_again(bench: _Bench) -> None:
+def close_is_idempotent(fixture: _Bench) -> None:
     """close() is idempotent, and a later cancel() does nothing.
 
     Both the FSM and the server may close the sink, and the server cancels it if a later step fails.
     """
-    sink = bench.begin(4)
+    sink = fixture.begin(4)
     sink.write(state(4))
     sink.close()
     sink.close()
     sink.cancel()
-    bench.newest_is(sink.id, state(4), "close(), close() and cancel()")
+    fixture.newest_is(sink.id, state(4), "close(), close() and cancel()")
 
 
-def a_closed_snapshot_takes_no_more(bench: _Bench) -> None:
+def write_after_close_raises(fixture: _Bench) -> None:
     """write() after close() raises and has no effect.
 
     The entries that the snapshot covers may already be compacted, so the snapshot must never change.
     """
-    sink = bench.begin(4)
+    sink = fixture.begin(4)
     sink.write(state(4))
     sink.close()
     _expect_error(lambda: sink.write(b"more"), "write() after close()")
-    bench.newest_is(sink.id, state(4), "a write() following close()")
+    fixture.newest_is(sink.id, state(4), "a write() following close()")
 
 
-def a_writer_that_dies_costs_nothing(bench: _Bench) -> None:
+def unfinished_snapshot_is_ignored(fixture: _Bench) -> None:
     """A snapshot that was neither closed nor canceled is never listed, and does not hide other snapshots.
 
     A process may be killed while it writes a snapshot. The previous one must be available after the restart.
     """
-    before = bench.take(3)
-    sink = bench.begin(9)
+    before = fixture.take(3)
+    sink = fixture.begin(9)
     sink.write(bytes(2_000_000))
-    _expect(bench.positions(), [(1, 3)], "list() while a second snapshot is being written")
-    bench.newest_is(before, state(3), "a writer stopped without close()")
-    after = bench.take(10)
-    bench.newest_is(after, state(10), "one writer stopped and another finished")
+    _expect(fixture.positions(), [(1, 3)], "list() while a second snapshot is being written")
+    fixture.newest_is(before, state(3), "a writer stopped without close()")
+    after = fixture.take(10)
+    fixture.newest_is(after, state(10), "one writer stopped and another finished")
 
 
-def every_snapshot_has_a_name_of_its_own(bench: _Bench) -> None:
+def snapshot_ids_are_unique(fixture: _Bench) -> None:
     """Snapshots with the same index and term that are created concurrently have different IDs.
 
     A leader may send the same snapshot twice at once, and the two transfers must not write to the same place.
     """
-    sinks = [bench.begin(5) for _ in range(5)]
+    sinks = [fixture.begin(5) for _ in range(5)]
     _expect(len({sink.id for sink in sinks}), 5, "the number of distinct IDs among five snapshots")
     for number, sink in enumerate(sinks):
         sink.write(b"number %d" % number)
     for number, sink in enumerate(sinks):
         sink.close()
-        for meta in bench.store.list():
+        for meta in fixture.store.list():
             wanted = b"number %d" % next(i for i, other in enumerate(sinks) if other.id == meta.id)
             _expect(
-                bench.read(meta.id), wanted, f"the contents of {meta.id} after snapshot {number} was closed"
+                fixture.read(meta.id), wanted, f"the contents of {meta.id} after snapshot {number} was closed"
             )
 
 
-def large_states_come_back(bench: _Bench) -> None:
+def large_snapshots_round_trip(fixture: _Bench) -> None:
     """A snapshot of any size, written and read in chunks of any size, is read back byte for byte.
 
     write() must accept all the data and return its length.
     """
-    sink = bench.begin(1)
+    sink = fixture.begin(1)
     sink.close()
-    bench.newest_is(sink.id, b"", "writing an empty snapshot")
+    fixture.newest_is(sink.id, b"", "writing an empty snapshot")
     block = bytes(range(256)) * 1021
     for index, sizes in ((2, (1, 0, 65_535, 1_048_577, 524_288)), (3, (9_000_001, 524_287))):
-        whole = bytearray()
-        sink = bench.begin(index)
+        expected = bytearray()
+        sink = fixture.begin(index)
         for number, size in enumerate(sizes):
             piece = (block[number:] * (size // len(block) + 2))[:size]
             _expect(sink.write(piece), size, f"the return value of write() for {size} bytes")
-            whole += piece
+            expected += piece
         sink.close()
-        bench.newest_is(sink.id, bytes(whole), f"writing chunks of {sizes} bytes")
-        _expect(_read_in_pieces(bench.store, sink.id), bytes(whole), "the contents when read in chunks")
+        fixture.newest_is(sink.id, bytes(expected), f"writing chunks of {sizes} bytes")
+        _expect(_read_in_pieces(fixture.store, sink.id), bytes(expected), "the contents when read in chunks")
 
 
-def readers_do_not_disturb_each_other(bench: _Bench) -> None:
+def readers_are_independent(fixture: _Bench) -> None:
     """Concurrent readers of a snapshot each receive all of its data.
 
     A leader may send the same snapshot to several followers at once.
     """
-    id = bench.take(6)
-    _, first = bench.store.open(id)
+    id = fixture.take(6)
+    _, first = fixture.store.open(id)
     head = first.read(4)
-    _, second = bench.store.open(id)
+    _, second = fixture.store.open(id)
     _expect(second.read(), state(6), "the data from a second reader")
     second.close()
     _expect(head + first.read(), state(6), "the data from the first reader after the second was closed")
     first.close()
-    _expect(bench.read(id), state(6), "the data from a third reader")
+    _expect(fixture.read(id), state(6), "the data from a third reader")
 
 
-def a_reader_outlives_its_snapshot(bench: _Bench) -> None:
+def reader_survives_deletion(fixture: _Bench) -> None:
     """An open reader can finish even if its snapshot is deleted in favor of newer ones.
 
     Sending a snapshot can take longer than creating the next ones.
     """
-    sink = bench.begin(1)
+    sink = fixture.begin(1)
     sink.write(bytes(range(256)) * 8192)
     sink.close()
-    _, reader = bench.store.open(sink.id)
+    _, reader = fixture.store.open(sink.id)
     head = reader.read(10)
     for index in range(2, 12):
-        bench.take(index)
+        fixture.take(index)
     _expect(head + reader.read(), bytes(range(256)) * 8192, "the data from a reader of a deleted snapshot")
     reader.close()
 
 
-def a_missing_snapshot_is_an_error(bench: _Bench) -> None:
+def missing_snapshot_raises(fixture: _Bench) -> None:
     """open() raises a RaftError for an unknown ID.
 
     The snapshot may have been deleted since it was listed, in which case the server lists the snapshots
     again.
     """
-    bench.take(2)
+    fixture.take(2)
     for id in ("1-1-1", "", "no such snapshot", "../elsewhere"):
         try:
-            bench.store.open(id)
+            fixture.store.open(id)
         except RaftError:
             continue
         raise _Broken(f"open({id!r}) returned instead of raising a RaftError")
 
 
-def other_versions_are_refused(bench: _Bench) -> None:
+def unknown_versions_are_rejected(fixture: _Bench) -> None:
     """create() supports version 1 and raises for any other version.
 
     The version determines how the configuration is encoded, so an unknown version would make it unreadable.
     """
     for version in (0, 2):
-        create = partial(bench.store.create, version, 1, 1, MEMBERS, 1, bench.transport)
+        create = partial(fixture.store.create, version, 1, 1, MEMBERS, 1, fixture.transport)
         _expect_error(create, f"create() with version {version}")
-    _expect(list(bench.store.list()), [], "list() after create() was rejected")
+    _expect(list(fixture.store.list()), [], "list() after create() was rejected")
 
 
-PROMISES: tuple[Callable[[_Bench], None], ...] = (
-    a_new_store_is_empty,
-    a_snapshot_appears_when_it_is_closed,
-    the_newest_comes_first,
-    every_field_comes_back,
-    every_listed_snapshot_can_be_opened,
-    a_cancelled_snapshot_leaves_nothing,
-    a_cancelled_snapshot_cannot_be_closed,
-    close_may_be_called_again,
-    a_closed_snapshot_takes_no_more,
-    a_writer_that_dies_costs_nothing,
-    every_snapshot_has_a_name_of_its_own,
-    of_one_position_the_later_comes_first,
-    large_states_come_back,
-    readers_do_not_disturb_each_other,
-    a_reader_outlives_its_snapshot,
-    a_missing_snapshot_is_an_error,
-    other_versions_are_refused,
+CONTRACTS: tuple[Callable[[_Bench], None], ...] = (
+    new_store_is_empty,
+    snapshot_is_listed_after_close,
+    newest_is_listed_first,
+    all_fields_round_trip,
+    listed_snapshots_can_be_opened,
+    canceled_snapshot_is_not_listed,
+    canceled_snapshot_cannot_be_closed,
+    close_is_idempotent,
+    write_after_close_raises,
+    unfinished_snapshot_is_ignored,
+    snapshot_ids_are_unique,
+    ties_are_listed_newest_first,
+    large_snapshots_round_trip,
+    readers_are_independent,
+    reader_survives_deletion,
+    missing_snapshot_raises,
+    unknown_versions_are_rejected,
 )
 
 

@@ -37,19 +37,19 @@ from ..messages import (
 )
 from ..transport.base import Transport
 from .conformance.transport import (
-    SNAPSHOT_PROMISES,
+    SNAPSHOT_CONTRACTS,
     _Later,
-    a_closed_pipeline_is_closed,
-    a_closed_transport_says_so,
-    a_forgotten_peer_can_be_called_again,
-    a_peer_that_closes_breaks_its_pipelines,
-    close_breaks_pipelines,
-    close_ends_every_thread,
-    close_wakes_callers,
+    close_fails_pending_calls,
+    close_fails_pipelines,
+    close_stops_all_threads,
+    closed_pipeline_rejects_sends,
+    closed_transport_rejects_calls,
+    forgotten_peer_can_be_called_again,
+    peer_close_fails_pipelines,
 )
 from .conformance.transport_pair import (
-    _PATIENCE,
-    _SHORT,
+    _EVENT_TIMEOUT,
+    _SHORT_TIMEOUT,
     MakePair,
     _entries,
     _eventually,
@@ -75,20 +75,20 @@ def check_transport(make_pair: MakePair) -> None:
         ConfigError: ``make_pair`` does not return two distinct transports.
     """
     _check_arguments(make_pair)
-    for promise in PROMISES:
+    for contract in CONTRACTS:
         pair = _Pair(make_pair)
-        if promise in SNAPSHOT_PROMISES and not pair.sends_snapshots:
+        if contract in SNAPSHOT_CONTRACTS and not pair.sends_snapshots:
             pair.close()
             continue
         try:
-            promise(pair)
+            contract(pair)
         except AssertionError as failure:
-            failure.add_note(f"violated contract: {promise.__doc__}")
+            failure.add_note(f"violated contract: {contract.__doc__}")
             raise
         except Exception as error:
-            surprise = AssertionError(f"expected success or a TransportError, got {error!r}")
-            surprise.add_note(f"violated contract: {promise.__doc__}")
-            raise surprise from error
+            unexpected = AssertionError(f"expected success or a TransportError, got {error!r}")
+            unexpected.add_note(f"violated contract: {contract.__doc__}")
+            raise unexpected from error
         finally:
             pair.close()
 
@@ -125,25 +125,25 @@ def _entries_of_every_kind() -> list[Log]:
 # Contracts
 
 
-def making_one_starts_no_thread(pair: _Pair) -> None:
+def constructor_starts_no_threads(pair: _Pair) -> None:
     """A transport starts no threads until serve() is called."""
     assert not pair.threads_made, (
         f"the constructor started threads: {sorted(t.name for t in pair.threads_made)}"
     )
 
 
-def addresses_tell_transports_apart(pair: _Pair) -> None:
+def addresses_are_unique(pair: _Pair) -> None:
     """local_address is the non-empty, unique address at which peers reach this transport."""
     a, b = pair.a.local_address, pair.b.local_address
     assert a and b, "local_address is empty"
     assert a != b, f"both transports have the address {a}"
 
 
-def every_message_arrives_as_it_was_sent(pair: _Pair) -> None:
+def messages_arrive_intact(pair: _Pair) -> None:
     """Requests and responses of every type arrive with all their fields intact."""
     entries = _entries_of_every_kind()
     header, reply = pair.header, pair.reply_header
-    conversations: list[tuple[Request, Response]] = [
+    exchanges: list[tuple[Request, Response]] = [
         (
             AppendEntriesRequest(header, 7, 3, 2, entries, 3),
             AppendEntriesResponse(reply, 8, 3, False, True),
@@ -158,15 +158,15 @@ def every_message_arrives_as_it_was_sent(pair: _Pair) -> None:
         (ReadIndexRequest(header), ReadIndexResponse(reply, 7, 6)),
     ]
     if pair.a.carries_questions:
-        conversations += [
+        exchanges += [
             (AskRequest(header, "b", bytes(range(256)) * 99), AskResponse(reply, b"\x00answer\xff")),
             (AskRequest(header, "b"), AskResponse(reply, refusal="no handler is registered")),
         ]
-    answers = [answer for _, answer in conversations]
-    handler = pair.serve(lambda request: answers.pop(0))
-    for request, answer in conversations:
-        got = _soon(lambda request=request: pair.a.call(pair.peer, request, _PATIENCE))  # type: ignore[misc]
-        assert got == answer, f"the response {answer} arrived as {got}"
+    responses = [response for _, response in exchanges]
+    handler = pair.serve(lambda request: responses.pop(0))
+    for request, response in exchanges:
+        got = _soon(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
+        assert got == response, f"the response {response} arrived as {got}"
         received = handler.next(f"{request}").request
         assert _same(received, request), f"the request {request} arrived as {received}"
 
@@ -189,33 +189,33 @@ def both_ends_serve_and_call(pair: _Pair) -> None:
     pair.a.serve(_Handler(lambda request: RequestVoteResponse(pair.header, 7, False)))
     assert pair.vote() == pair.granted()
     a = Server("a", pair.a.local_address)
-    answer = _soon(lambda: pair.b.call(a, RequestVoteRequest(pair.reply_header, 7, 3, 2), _PATIENCE))
-    assert answer == RequestVoteResponse(pair.header, 7, False)
+    response = _soon(lambda: pair.b.call(a, RequestVoteRequest(pair.reply_header, 7, 3, 2), _EVENT_TIMEOUT))
+    assert response == RequestVoteResponse(pair.header, 7, False)
 
 
-def size_bytes_weighs_the_entries(pair: _Pair) -> None:
+def size_bytes_includes_entries(pair: _Pair) -> None:
     """IncomingRpc.size_bytes is at least the total size of the commands, because it is used to bound queues."""
     handler = pair.serve(pair.appended)
-    _soon(lambda: pair.a.call(pair.peer, pair.append(1, _entries(100, 1000)), _PATIENCE))
+    _soon(lambda: pair.a.call(pair.peer, pair.append(1, _entries(100, 1000)), _EVENT_TIMEOUT))
     size = handler.next("the request").size_bytes
     assert size >= 100_000, f"100 commands of 1000 bytes have size_bytes={size}"
 
 
-def answers_may_come_later_and_from_any_thread(pair: _Pair) -> None:
+def handler_can_respond_asynchronously(pair: _Pair) -> None:
     """The handler may respond from another thread after receive() has returned."""
     handler = pair.serve(None)
-    answers = _Later(lambda: pair.vote())
+    call = _Later(lambda: pair.vote())
     rpc = handler.next("the request")
     assert not rpc.abandoned, "IncomingRpc.abandoned is True while the caller is still waiting"
     threading.Thread(target=rpc.respond, args=(pair.granted(),), daemon=True).start()
-    assert answers.result() == pair.granted()
+    assert call.result() == pair.granted()
 
 
-def a_waiting_request_delays_no_other(pair: _Pair) -> None:
+def pending_requests_do_not_block_others(pair: _Pair) -> None:
     """Votes and heartbeats are delivered while pipelined requests and other calls are waiting for responses."""
     calls = []
 
-    def answer(request: Request) -> Response | None:
+    def respond(request: Request) -> Response | None:
         if isinstance(request, RequestVoteRequest):
             return pair.granted(request.term)
         if isinstance(request, AppendEntriesRequest) and request.is_heartbeat:
@@ -224,7 +224,7 @@ def a_waiting_request_delays_no_other(pair: _Pair) -> None:
             calls.append(request)
         return None
 
-    pair.serve(answer)
+    pair.serve(respond)
     stream = _Stream(pair)
     for number in range(1, 9):
         stream.send(pair.append(number, _entries(1)))
@@ -234,55 +234,57 @@ def a_waiting_request_delays_no_other(pair: _Pair) -> None:
     )
     assert pair.vote() == pair.granted()
     heartbeat = AppendEntriesRequest(pair.header, 7)
-    answered = _soon(lambda: pair.a.call(pair.peer, heartbeat, _PATIENCE))
-    assert answered == AppendEntriesResponse(pair.reply_header, 7)
+    replied = _soon(lambda: pair.a.call(pair.peer, heartbeat, _EVENT_TIMEOUT))
+    assert replied == AppendEntriesResponse(pair.reply_header, 7)
     pair.b.close()
-    for one in waiting:
-        _expect_transport_error(one.result, "a call whose peer closed")
+    for call in waiting:
+        _expect_transport_error(call.result, "a call whose peer closed")
 
 
-def everybody_gets_their_own_answer(pair: _Pair) -> None:
+def concurrent_calls_get_their_own_responses(pair: _Pair) -> None:
     """Concurrent calls from many threads each receive their own response."""
     pair.serve(lambda request: pair.granted(getattr(request, "term", 0)))
     waiting = [(term, _Later(lambda term=term: pair.vote(term=term))) for term in range(1, 17)]  # type: ignore[misc]
-    for term, one in waiting:
-        answer = one.result()
-        assert answer == pair.granted(term), f"the call for term {term} received {answer}"
+    for term, call in waiting:
+        response = call.result()
+        assert response == pair.granted(term), f"the call for term {term} received {response}"
 
 
-def a_call_ends_at_its_deadline(pair: _Pair) -> None:
+def call_times_out(pair: _Pair) -> None:
     """call() raises TransportError when its timeout expires, neither much earlier nor much later."""
     pair.serve(None)
-    began = time.monotonic()
-    _expect_transport_error(lambda: pair.vote(_SHORT), "a call that gets no response")
-    took = time.monotonic() - began
-    assert took >= _SHORT * 0.9, f"a timeout of {_SHORT} s expired after only {took:.3f} s"
-    assert took < _SHORT + 5.0, f"a timeout of {_SHORT} s took {took:.1f} s to expire"
+    started = time.monotonic()
+    _expect_transport_error(lambda: pair.vote(_SHORT_TIMEOUT), "a call that gets no response")
+    elapsed = time.monotonic() - started
+    assert elapsed >= _SHORT_TIMEOUT * 0.9, (
+        f"a timeout of {_SHORT_TIMEOUT} s expired after only {elapsed:.3f} s"
+    )
+    assert elapsed < _SHORT_TIMEOUT + 5.0, f"a timeout of {_SHORT_TIMEOUT} s took {elapsed:.1f} s to expire"
 
 
-def a_caller_that_gave_up_can_be_told(pair: _Pair) -> None:
+def timed_out_call_is_marked_abandoned(pair: _Pair) -> None:
     """IncomingRpc.abandoned becomes True once the caller stops waiting, and a late response is harmless."""
     handler = pair.serve(lambda request: pair.granted() if request == pair.vote_request(8) else None)
-    _expect_transport_error(lambda: pair.vote(_SHORT), "a call that gets no response")
+    _expect_transport_error(lambda: pair.vote(_SHORT_TIMEOUT), "a call that gets no response")
     rpc = handler.next("the request")
     _eventually(lambda: rpc.abandoned, "IncomingRpc.abandoned stayed False after the caller timed out")
     rpc.respond(pair.granted())
     assert pair.vote(term=8) == pair.granted()
 
 
-def an_error_answer_reaches_the_caller(pair: _Pair) -> None:
+def error_response_reaches_caller(pair: _Pair) -> None:
     """A RaftError passed to respond() reaches the caller as a TransportError with the same message.
 
     The next call still works.
     """
-    answers: list[Response | RaftError] = [RaftError("boom 42"), pair.granted()]
-    pair.serve(lambda request: answers.pop(0))
+    responses: list[Response | RaftError] = [RaftError("boom 42"), pair.granted()]
+    pair.serve(lambda request: responses.pop(0))
     error = _expect_transport_error(pair.vote, "a call whose handler responded with an error")
     assert "boom 42" in str(error), f"the handler's error message is missing from: {error}"
     assert pair.vote() == pair.granted()
 
 
-def nobody_there_is_an_error_that_names_the_peer(pair: _Pair) -> None:
+def unreachable_peer_error_includes_address(pair: _Pair) -> None:
     """Calling an unreachable peer raises TransportError within the timeout, with its address in the message."""
     pair.serve(None)
     pair.b.close()
@@ -290,13 +292,13 @@ def nobody_there_is_an_error_that_names_the_peer(pair: _Pair) -> None:
     assert pair.peer.address in str(error), f"the peer's address is missing from: {error}"
 
 
-def large_messages_pass(pair: _Pair) -> None:
+def large_messages_are_delivered(pair: _Pair) -> None:
     """Both calls and pipelines can carry a 3 MiB entry and a request with 4096 entries."""
     handler = pair.serve(pair.appended)
     stream = _Stream(pair)
     for entries in (_entries(1, 3 * 1024 * 1024), _entries(4096)):
         request = pair.append(1, entries)
-        _soon(lambda request=request: pair.a.call(pair.peer, request, _PATIENCE))  # type: ignore[misc]
+        _soon(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
         stream.send(request)
         assert isinstance(stream.next("the response"), AppendEntriesResponse)
         for _ in range(2):
@@ -304,23 +306,23 @@ def large_messages_pass(pair: _Pair) -> None:
             assert _same(received, request), "the received entries differ from those sent"
 
 
-def a_pipeline_keeps_the_order(pair: _Pair) -> None:
+def pipeline_preserves_order(pair: _Pair) -> None:
     """Pipelined requests arrive in order, and each gets exactly one response, in the same order."""
     handler = pair.serve(pair.appended)
     stream = _Stream(pair)
     numbers = list(range(1, 201))
     for number in numbers:
         stream.send(pair.append(number, _entries(2)))
-    answers = [stream.next(f"response {number}") for number in numbers]
-    answered = [a.last_log if isinstance(a, AppendEntriesResponse) else a for a in answers]
-    assert answered == numbers, f"responses arrived in the order {answered}"
+    responses = [stream.next(f"response {number}") for number in numbers]
+    replied = [a.last_log if isinstance(a, AppendEntriesResponse) else a for a in responses]
+    assert replied == numbers, f"responses arrived in the order {replied}"
     received = [handler.next("a request").request for _ in numbers]
     arrived = [r.prev_log_entry for r in received if isinstance(r, AppendEntriesRequest)]
     assert arrived == numbers, f"requests arrived in the order {arrived}"
     stream.expect_nothing("after the last response")
 
 
-def a_pipeline_carries_every_field(pair: _Pair) -> None:
+def pipeline_preserves_all_fields(pair: _Pair) -> None:
     """Pipelined requests and responses arrive with all their fields intact, even if they have no entries.
 
     A follower stores the bytes that it receives, so a field that the pipeline drops is lost on every
@@ -332,23 +334,23 @@ def a_pipeline_carries_every_field(pair: _Pair) -> None:
         AppendEntriesRequest(pair.header, 8, 6, 3, (), 4),
         AppendEntriesRequest(pair.header, 9, 6, 3, entries[:1], 6),
     ]
-    answers = [
+    responses = [
         AppendEntriesResponse(pair.reply_header, 7, 6, True, False),
         AppendEntriesResponse(pair.reply_header, 8, 5, False, True),
         AppendEntriesResponse(pair.reply_header, 2**40, 2**41, False, False),
     ]
-    left = list(answers)
+    left = list(responses)
     handler = pair.serve(lambda request: left.pop(0))
     stream = _Stream(pair)
-    for request, answer in zip(requests, answers, strict=True):
+    for request, response in zip(requests, responses, strict=True):
         stream.send(request)
         got = stream.next(f"the response to {request}")
-        assert got == answer, f"the response {answer} arrived as {got}"
+        assert got == response, f"the response {response} arrived as {got}"
         received = handler.next(f"{request}").request
         assert _same(received, request), f"the request {request} arrived as {received}"
 
 
-def a_pipeline_does_not_wait_for_answers(pair: _Pair) -> None:
+def pipeline_send_does_not_block(pair: _Pair) -> None:
     """send() returns without waiting for a response, and later responses are delivered in order."""
     handler = pair.serve(None)
     stream = _Stream(pair)
@@ -359,11 +361,11 @@ def a_pipeline_does_not_wait_for_answers(pair: _Pair) -> None:
         rpc = handler.next(f"request {number}")
         rpc.respond(pair.appended(rpc.request))
     for number in range(1, 9):
-        answer = stream.next(f"response {number}")
-        assert answer == pair.appended(pair.append(number)), f"unexpected response {number}: {answer}"
+        response = stream.next(f"response {number}")
+        assert response == pair.appended(pair.append(number)), f"unexpected response {number}: {response}"
 
 
-def an_error_answer_ends_a_pipeline(pair: _Pair) -> None:
+def error_response_fails_pipeline(pair: _Pair) -> None:
     """The first RaftError response fails the pipeline: on_error is called once, and no callback follows."""
     pair.serve(
         lambda request: (
@@ -375,37 +377,37 @@ def an_error_answer_ends_a_pipeline(pair: _Pair) -> None:
         for number in range(1, 6):
             stream.send(pair.append(number))
     for number in (1, 2):
-        answer = stream.next(f"response {number}")
-        assert answer == pair.appended(pair.append(number)), f"unexpected response {number}: {answer}"
+        response = stream.next(f"response {number}")
+        assert response == pair.appended(pair.append(number)), f"unexpected response {number}: {response}"
     stream.expect_error("after an error response")
     stream.expect_nothing("after on_error")
     _expect_transport_error(lambda: stream.send(pair.append(6)), "send() on a broken pipeline")
 
 
-PROMISES: tuple[Callable[[_Pair], None], ...] = (
-    making_one_starts_no_thread,
-    addresses_tell_transports_apart,
-    every_message_arrives_as_it_was_sent,
+CONTRACTS: tuple[Callable[[_Pair], None], ...] = (
+    constructor_starts_no_threads,
+    addresses_are_unique,
+    messages_arrive_intact,
     both_ends_serve_and_call,
-    size_bytes_weighs_the_entries,
-    answers_may_come_later_and_from_any_thread,
-    a_waiting_request_delays_no_other,
-    everybody_gets_their_own_answer,
-    a_call_ends_at_its_deadline,
-    a_caller_that_gave_up_can_be_told,
-    an_error_answer_reaches_the_caller,
-    nobody_there_is_an_error_that_names_the_peer,
-    large_messages_pass,
-    a_pipeline_keeps_the_order,
-    a_pipeline_carries_every_field,
-    a_pipeline_does_not_wait_for_answers,
-    an_error_answer_ends_a_pipeline,
-    a_peer_that_closes_breaks_its_pipelines,
-    a_closed_pipeline_is_closed,
-    close_wakes_callers,
-    close_breaks_pipelines,
-    a_closed_transport_says_so,
-    a_forgotten_peer_can_be_called_again,
-    close_ends_every_thread,
-    *SNAPSHOT_PROMISES,
+    size_bytes_includes_entries,
+    handler_can_respond_asynchronously,
+    pending_requests_do_not_block_others,
+    concurrent_calls_get_their_own_responses,
+    call_times_out,
+    timed_out_call_is_marked_abandoned,
+    error_response_reaches_caller,
+    unreachable_peer_error_includes_address,
+    large_messages_are_delivered,
+    pipeline_preserves_order,
+    pipeline_preserves_all_fields,
+    pipeline_send_does_not_block,
+    error_response_fails_pipeline,
+    peer_close_fails_pipelines,
+    closed_pipeline_rejects_sends,
+    close_fails_pending_calls,
+    close_fails_pipelines,
+    closed_transport_rejects_calls,
+    forgotten_peer_can_be_called_again,
+    close_stops_all_threads,
+    *SNAPSHOT_CONTRACTS,
 )

@@ -31,7 +31,7 @@ from ...snapshots.base import SnapshotSink
 
 _TIMEOUT = 120.0  # seconds
 _INSIDE = "PYRAFT_TESTING_INSIDE_A_PROCESS"
-_PROGRAM = "from pyraft.testing.conformance.common import _live; _live()"
+_PROGRAM = "from pyraft.testing.conformance.common import _subprocess_main; _subprocess_main()"
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _ATOMS = (int, float, complex, str, bytes, bytearray, type(None), Enum)
@@ -43,15 +43,15 @@ class _Broken(Exception):
 
 
 @contextmanager
-def checking(subject: str, promise: Callable[..., None]) -> Iterator[None]:
+def checking(subject: str, contract: Callable[..., None]) -> Iterator[None]:
     """Convert any exception in the block into an AssertionError that names and quotes ``contract``."""
     try:
         yield
     except Exception as error:
         finding = str(error) if isinstance(error, _Broken) else f"unexpected exception {error!r}"
-        reason = " ".join((promise.__doc__ or "").split())
+        reason = " ".join((contract.__doc__ or "").split())
         raise AssertionError(
-            f"the {subject} violates the contract {promise.__name__}: {finding}. Contract: {reason}"
+            f"the {subject} violates the contract {contract.__name__}: {finding}. Contract: {reason}"
         ) from error
 
 
@@ -82,9 +82,7 @@ class MemorySink(SnapshotSink):
 
 
 def captured_bytes(captured: Any) -> bytes:
-    """Convert the result of ``FSM.snapshot`` to bytes. An FSMSnapshot is persisted on this thread and
-    released.
-    """
+    """Convert the result of ``FSM.snapshot`` to bytes, persisting and releasing an FSMSnapshot."""
     if not isinstance(captured, FSMSnapshot):
         return bytes(captured)
     sink = MemorySink()
@@ -121,7 +119,7 @@ def call_elsewhere(
     """
     if os.environ.get(_INSIDE):
         raise NotReachable("already running in a conformance subprocess")
-    order = {
+    request = {
         "path": [os.path.abspath(entry) for entry in sys.path],
         "work": _name_of(work),
         "user_code": _name_of(user_code),
@@ -132,20 +130,20 @@ def call_elsewhere(
     try:
         done = subprocess.run(  # noqa: S603  (this interpreter, this package)
             [sys.executable, "-c", _PROGRAM],
-            input=json.dumps(order),
+            input=json.dumps(request),
             env={**os.environ, **(environment or {}), "PYTHONPATH": path, _INSIDE: "1"},
             capture_output=True,
             text=True,
             timeout=_TIMEOUT,
         )
-    except subprocess.TimeoutExpired as late:
-        raise RuntimeError(f"the subprocess did not finish within {_TIMEOUT:g} s") from late
+    except subprocess.TimeoutExpired as error:
+        raise RuntimeError(f"the subprocess did not finish within {_TIMEOUT:g} s") from error
     if done.returncode != 0:
         raise RuntimeError(f"the subprocess exited with code {done.returncode}: {done.stderr[-2000:]}")
-    answer = json.loads(done.stdout)
-    if "unreachable" in answer:
-        raise NotReachable(answer["unreachable"])
-    return answer["answer"]
+    response = json.loads(done.stdout)
+    if "unreachable" in response:
+        raise NotReachable(response["unreachable"])
+    return response["answer"]
 
 
 def _name_of(value: Any) -> tuple[str, str]:
@@ -166,26 +164,26 @@ class _Unreachable(Exception):
     pass
 
 
-def _live() -> None:
+def _subprocess_main() -> None:
     """Run the subprocess: read a JSON request from stdin and write the JSON response to stdout."""
-    answer_to = os.fdopen(os.dup(1), "w")
+    output = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # keep the output of user code out of the response
-    order = json.load(sys.stdin)
-    sys.path[:] = order["path"]
+    request = json.load(sys.stdin)
+    sys.path[:] = request["path"]
 
     def load() -> Any:
-        module, name = order["user_code"]
+        module, name = request["user_code"]
         try:
             return _import(module, name)
         except Exception as error:
             raise _Unreachable(f"failed to import {module}.{name} in the subprocess: {error!r}") from error
 
     try:
-        answer = {"answer": _import(*order["work"])(load, order["argument"])}
+        response = {"answer": _import(*request["work"])(load, request["argument"])}
     except _Unreachable as error:
-        answer = {"unreachable": str(error)}
-    json.dump(answer, answer_to)
-    answer_to.flush()
+        response = {"unreachable": str(error)}
+    json.dump(response, output)
+    output.flush()
     os._exit(0)
 
 

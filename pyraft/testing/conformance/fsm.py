@@ -53,9 +53,7 @@ def other_clock_and_chance(modules: Sequence[ModuleType]) -> Iterator[None]:
 
 
 def _ahead(name: str, thread: int | None) -> Callable[[], float]:
-    """Return a shifted version of the clock ``time.<name>``, for one thread or, if ``thread`` is None, for
-    all.
-    """
+    """Return ``time.<name>`` shifted ahead for one thread, or for all threads if ``thread`` is None."""
     original = getattr(time, name)
     seconds = int(_DAYS * 86400)
     by = seconds * 1_000_000_000 if name.endswith("_ns") else seconds
@@ -224,9 +222,7 @@ def _on_another_thread(function: Callable[[], Any]) -> Any:
 
 
 def _persisted(captured: Any) -> bytes:
-    """Convert the result of ``snapshot`` to bytes. An FSMSnapshot is persisted on another thread and
-    released.
-    """
+    """Convert the result of ``snapshot`` to bytes, persisting an FSMSnapshot on another thread."""
     if isinstance(captured, bytes):
         return captured
     if not isinstance(captured, FSMSnapshot):

@@ -101,9 +101,7 @@ def _expect(found: object, wanted: object, what: str) -> None:
 
 
 def _expect_types(entry: Log, what: str) -> None:
-    """Check the field types. Equality is not enough: ``1 == LogType.NOOP``, and a memoryview equals its
-    bytes.
-    """
+    """Check the field types, because ``1 == LogType.NOOP`` and a memoryview equals its bytes."""
     for name, kind in (("data", bytes), ("extensions", bytes), ("encoded", bytes), ("type", LogType)):
         value = getattr(entry, name)
         if not isinstance(value, kind):
@@ -137,13 +135,13 @@ def _expect_missing(store: LogStore, indexes: Iterable[int]) -> None:
         raise _Broken(f"get_log({index}) returned {_short(found)} instead of raising LogNotFoundError")
 
 
-def a_range_is_limited_by_index_and_bytes(bench: _Bench) -> None:
+def get_logs_respects_limits(fixture: _Bench) -> None:
     """get_logs() stops at ``last`` or before the data exceeds ``max_bytes``, but returns at least one entry.
 
     Without the limit, a request could exceed the transport's maximum message size. Without the one-entry
     minimum, an entry larger than the limit would never be replicated.
     """
-    bench.store.store_logs([log(index, data=b"x" * 100) for index in range(1, 11)])
+    fixture.store.store_logs([log(index, data=b"x" * 100) for index in range(1, 11)])
     for first, last, max_bytes, expected in (
         (1, 10, NO_LIMIT, 10),
         (4, 7, NO_LIMIT, 4),
@@ -153,170 +151,174 @@ def a_range_is_limited_by_index_and_bytes(bench: _Bench) -> None:
         (1, 10, 1, 1),
         (1, 10, 0, 1),
     ):
-        found = [entry.index for entry in bench.store.get_logs(first, last, max_bytes)]
+        found = [entry.index for entry in fixture.store.get_logs(first, last, max_bytes)]
         wanted = list(range(first, first + expected))
         _expect(found, wanted, f"get_logs({first}, {last}, {max_bytes}) with 100-byte entries")
 
 
-def large_batches_are_stored_whole(bench: _Bench) -> None:
+def large_batches_round_trip(fixture: _Bench) -> None:
     """A batch of thousands of entries, or of several megabytes, is stored completely.
 
     The leader writes all queued entries in one commit, and a follower does the same with each request.
     """
-    bench.store.store_logs(logs(1, 5000))
+    fixture.store.store_logs(logs(1, 5000))
     large = [log(5000 + number, data=bytes([number]) * (1 << 20)) for number in range(1, 6)]
-    bench.store.store_logs(large)
-    bench.holds([*logs(1, 5000), *large], "storing 5000 small and 5 large entries")
+    fixture.store.store_logs(large)
+    fixture.holds([*logs(1, 5000), *large], "storing 5000 small and 5 large entries")
 
 
-def a_refused_write_changes_nothing(bench: _Bench) -> None:
+def rejected_write_has_no_effect(fixture: _Bench) -> None:
     """A write that raises because of an invalid argument has no effect on a durable store.
 
     A partial batch would leave entries that the server never acknowledged and that no leader knows about. A
     suffix that was deleted before its replacement failed may already have been acknowledged.
     """
-    bench.store.store_logs(logs(1, 4))
-    for write in (bench.store.store_logs, bench.store.replace_suffix):
+    fixture.store.store_logs(logs(1, 4))
+    for write in (fixture.store.store_logs, fixture.store.replace_suffix):
         try:
             write([log(5, 2), log(6, 2), None])
         except Exception:  # noqa: S112  (which one is the store's business)
             continue
         raise _Broken(f"{write.__name__}() accepted a batch containing None")
-    if not bench.durable:  # a failed write stops the server, so partial in-memory changes are harmless
+    if not fixture.durable:  # a failed write stops the server, so partial in-memory changes are harmless
         _expect(
-            bench.store.get_logs(1, 4, NO_LIMIT),
+            fixture.store.get_logs(1, 4, NO_LIMIT),
             logs(1, 4),
             "get_logs(1, 4) after rejecting batches containing None",
         )
         return
-    bench.holds(logs(1, 4), "rejecting batches containing None")
+    fixture.holds(logs(1, 4), "rejecting batches containing None")
     with suppress(Exception):
-        bench.store.replace_suffix([log(3, 2), log(4, 2), None])
-    bench.holds(logs(1, 4), "rejecting a suffix that starts at 3 and contains None")
+        fixture.store.replace_suffix([log(3, 2), log(4, 2), None])
+    fixture.holds(logs(1, 4), "rejecting a suffix that starts at 3 and contains None")
 
 
-def an_entry_once_read_stays_as_it_is(bench: _Bench) -> None:
+def returned_entries_do_not_change(fixture: _Bench) -> None:
     """Entries returned by a read do not change when the store is modified later.
 
     Another thread may still be encoding them for a peer.
     """
-    bench.store.store_logs(logs(1, 50))
-    one, several = bench.store.get_log(20), bench.store.get_logs(1, 50, NO_LIMIT)
-    bench.store.replace_suffix(logs(1, 60, term=2))
-    bench.store.delete_range(1, 60)
-    bench.store.store_logs(logs(1, 70, term=3))
+    fixture.store.store_logs(logs(1, 50))
+    one, several = fixture.store.get_log(20), fixture.store.get_logs(1, 50, NO_LIMIT)
+    fixture.store.replace_suffix(logs(1, 60, term=2))
+    fixture.store.delete_range(1, 60)
+    fixture.store.store_logs(logs(1, 70, term=3))
     _expect(one, log(20), "entry 20, read before it was replaced")
     _expect(several, logs(1, 50), "entries read before they were replaced")
 
 
-def gaps_are_refused_or_kept(bench: _Bench) -> None:
+def gaps_are_rejected_or_preserved(fixture: _Bench) -> None:
     """A store whose is_monotonic() returns True rejects gaps in the log. Any other store preserves them.
 
     After installing a snapshot, pyraft clears the log of a monotonic store before it appends (hashicorp/raft:
     MonotonicLogStore).
     """
-    bench.store.store_logs(logs(1, 3))
-    if not bench.store.is_monotonic():
-        bench.store.store_logs(logs(10, 11))
+    fixture.store.store_logs(logs(1, 3))
+    if not fixture.store.is_monotonic():
+        fixture.store.store_logs(logs(10, 11))
         _expect(
-            (bench.store.first_index(), bench.store.last_index()),
+            (fixture.store.first_index(), fixture.store.last_index()),
             (1, 11),
             "(first_index(), last_index()) after storing 1 to 3 and 10 to 11",
         )
-        _expect_missing(bench.store, [4, 9])
+        _expect_missing(fixture.store, [4, 9])
         return
     try:
-        bench.store.store_logs(logs(10, 11))
+        fixture.store.store_logs(logs(10, 11))
     except Exception:
-        bench.holds(logs(1, 3), "rejecting a gap")
+        fixture.holds(logs(1, 3), "rejecting a gap")
     else:
         raise _Broken("is_monotonic() returned True, but the store accepted entry 10 after entry 3")
 
 
-def configurations_are_found_without_a_scan(bench: _Bench) -> None:
+def configuration_indexes_match_log(fixture: _Bench) -> None:
     """configuration_indexes(), if implemented, returns the indexes of the configuration entries in order.
 
     A server uses a configuration as soon as it is in the log, and reverts to the previous one if it is
     truncated (Raft dissertation, §4.1). A stale result makes the server use the wrong quorum.
     """
-    if not hasattr(bench.store, "configuration_indexes"):
+    if not hasattr(fixture.store, "configuration_indexes"):
         return
 
     def expect(indexes: tuple[int, ...], after: str) -> None:
-        _expect(tuple(bench.store.configuration_indexes()), indexes, f"configuration_indexes() after {after}")
-        bench.reopen()
-        again = tuple(bench.store.configuration_indexes())
+        _expect(
+            tuple(fixture.store.configuration_indexes()), indexes, f"configuration_indexes() after {after}"
+        )
+        fixture.reopen()
+        again = tuple(fixture.store.configuration_indexes())
         _expect(again, indexes, f"configuration_indexes() after {after} and reopening the store")
 
     def configuration(index: int, term: int = 1) -> Log:
         return log(index, term, type=LogType.CONFIGURATION)
 
     expect((), "opening a new store")
-    bench.store.store_logs([configuration(1), log(2), configuration(3), *logs(4, 9)])
-    bench.store.store_log(configuration(10))
+    fixture.store.store_logs([configuration(1), log(2), configuration(3), *logs(4, 9)])
+    fixture.store.store_log(configuration(10))
     expect((1, 3, 10), "storing three configurations")
-    bench.store.store_logs([configuration(2, 2), log(3, 2)])
+    fixture.store.store_logs([configuration(2, 2), log(3, 2)])
     expect((1, 2, 10), "replacing a command with a configuration and vice versa")
-    bench.store.replace_suffix([log(10, 3), configuration(11, 3)])
+    fixture.store.replace_suffix([log(10, 3), configuration(11, 3)])
     expect((1, 2, 11), "replacing a suffix that contained a configuration")
-    bench.store.replace_suffix([log(11, 4)])
+    fixture.store.replace_suffix([log(11, 4)])
     expect((1, 2), "truncating the newest configuration")
-    bench.store.delete_range(1, 1)
+    fixture.store.delete_range(1, 1)
     expect((2,), "deleting a prefix")
-    bench.store.delete_range(2, 99)
+    fixture.store.delete_range(2, 99)
     expect((), "deleting all entries")
 
 
 # StableStore contracts
 
 
-def values_come_back(bench: _Bench) -> None:
+def values_round_trip(fixture: _Bench) -> None:
     """get() returns the last value stored for a key, whatever its bytes, or None if the key was never set.
 
     The term and vote are stored this way. A server that reads back the wrong vote can vote twice in one term
     (Raft paper, §5.2).
     """
-    if not bench.is_stable_store():
+    if not fixture.is_stable_store():
         return
-    _expect(bench.store.get(b"missing"), None, "get() of a missing key")
+    _expect(fixture.store.get(b"missing"), None, "get() of a missing key")
     values = {b"CurrentTerm": b"\x00" * 8, b"k\x00\xff": b"", b"k": bytes(range(256)), b"K": b"other case"}
     for key, value in values.items():
-        bench.store.set(key, b"old " + value)
-        bench.store.set(key, value)
+        fixture.store.set(key, b"old " + value)
+        fixture.store.set(key, value)
     for _ in range(2):
         for key, value in values.items():
-            _expect(bench.store.get(key), value, f"get({key!r})")
-        bench.reopen()
+            _expect(fixture.store.get(key), value, f"get({key!r})")
+        fixture.reopen()
 
 
-def numbers_come_back(bench: _Bench) -> None:
+def integers_round_trip(fixture: _Bench) -> None:
     """Integers from 0 to 2**64 - 1 are stored as eight big-endian bytes. A missing key reads as 0.
 
     The current term is stored this way, and other tools read the raw bytes.
     """
-    if not bench.is_stable_store():
+    if not fixture.is_stable_store():
         return
-    _expect(bench.store.get_uint64(b"missing"), 0, "get_uint64() of a missing key")
+    _expect(fixture.store.get_uint64(b"missing"), 0, "get_uint64() of a missing key")
     for number in (0, 1, 258, 2**64 - 1):
-        bench.store.set_uint64(b"n", number)
-        bench.reopen()
-        _expect(bench.store.get_uint64(b"n"), number, "get_uint64()")
-        _expect(bench.store.get(b"n"), number.to_bytes(8, "big"), "get() of a value stored with set_uint64()")
+        fixture.store.set_uint64(b"n", number)
+        fixture.reopen()
+        _expect(fixture.store.get_uint64(b"n"), number, "get_uint64()")
+        _expect(
+            fixture.store.get(b"n"), number.to_bytes(8, "big"), "get() of a value stored with set_uint64()"
+        )
 
 
-def log_and_values_do_not_mix(bench: _Bench) -> None:
+def log_and_values_are_independent(fixture: _Bench) -> None:
     """Keys never collide with log entries, and deleting the log preserves the stored values.
 
     A follower that discards its entire log for a snapshot must not forget its vote.
     """
-    if not bench.is_stable_store():
+    if not fixture.is_stable_store():
         return
-    bench.store.store_logs(logs(5, 9))
+    fixture.store.store_logs(logs(5, 9))
     keys = [index.to_bytes(8, "big") for index in (1, 5, 12)] + [b"logs", b"stable", b"first_index"]
     for key in keys:
-        bench.store.set(key, b"value of " + key)
-    bench.holds(logs(5, 9), "setting keys that look like log indexes")
-    bench.store.delete_range(1, 99)
-    bench.holds([], "deleting the entire log")
+        fixture.store.set(key, b"value of " + key)
+    fixture.holds(logs(5, 9), "setting keys that look like log indexes")
+    fixture.store.delete_range(1, 99)
+    fixture.holds([], "deleting the entire log")
     for key in keys:
-        _expect(bench.store.get(key), b"value of " + key, f"get({key!r}) after the log was deleted")
+        _expect(fixture.store.get(key), b"value of " + key, f"get({key!r}) after the log was deleted")

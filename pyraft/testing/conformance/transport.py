@@ -20,8 +20,8 @@ from ...messages import (
 )
 from ...transport.base import SnapshotSource
 from .transport_pair import (
-    _PATIENCE,
-    _SHORT,
+    _EVENT_TIMEOUT,
+    _SHORT_TIMEOUT,
     T,
     _Bytes,
     _entries,
@@ -41,12 +41,12 @@ from .transport_pair import (
 class _Received:
     """A snapshot handler that reads the entire stream and records the data or the error."""
 
-    def __init__(self, handler: _Handler, answer: InstallSnapshotResponse, max_bytes: int = 4096) -> None:
+    def __init__(self, handler: _Handler, response: InstallSnapshotResponse, max_bytes: int = 4096) -> None:
         self.began = threading.Event()
         self.go_on = threading.Event()
         self.go_on.set()
         self.outcome: SimpleQueue[tuple[InstallSnapshotRequest, bytes | Exception]] = SimpleQueue()
-        self._answer = answer
+        self._response = response
         self._max_bytes = max_bytes
         handler.on_snapshot = self._read
 
@@ -56,18 +56,18 @@ class _Received:
         try:
             while piece := source.read(self._max_bytes):
                 data += piece
-                self.go_on.wait(_PATIENCE)
+                self.go_on.wait(_EVENT_TIMEOUT)
         except Exception as error:
             self.outcome.put((request, error))
             raise
         self.outcome.put((request, bytes(data)))
-        return self._answer
+        return self._response
 
     def result(self) -> tuple[InstallSnapshotRequest, bytes | Exception]:
         try:
-            return self.outcome.get(timeout=_PATIENCE)
+            return self.outcome.get(timeout=_EVENT_TIMEOUT)
         except Empty:
-            raise AssertionError(f"the peer's handler did not finish within {_PATIENCE:g} s") from None
+            raise AssertionError(f"the peer's handler did not finish within {_EVENT_TIMEOUT:g} s") from None
 
     def expect_broken(self, when: str) -> None:
         _, outcome = self.result()
@@ -112,7 +112,7 @@ def _installed(pair: _Pair) -> InstallSnapshotResponse:
     return InstallSnapshotResponse(pair.reply_header, 7, True)
 
 
-def a_snapshot_arrives_as_it_was_sent(pair: _Pair) -> None:
+def snapshot_arrives_intact(pair: _Pair) -> None:
     """install_snapshot() delivers every byte in order, for any read size, and returns the handler's response."""
     handler = pair.serve(None)
     for size, max_bytes in ((5 * 1024 * 1024 + 3, 1000), (1_000_000, 10**7), (1, 1), (0, 4096)):
@@ -124,11 +124,11 @@ def a_snapshot_arrives_as_it_was_sent(pair: _Pair) -> None:
         assert data == _pattern(0, size), (
             f"the snapshot data differs: sent {size} bytes, received {len(data)} bytes"
         )
-        answer = sending.result()
-        assert answer == _installed(pair), f"the response {_installed(pair)} arrived as {answer}"
+        response = sending.result()
+        assert response == _installed(pair), f"the response {_installed(pair)} arrived as {response}"
 
 
-def a_snapshot_that_is_refused_says_why(pair: _Pair) -> None:
+def snapshot_error_reaches_sender(pair: _Pair) -> None:
     """A RaftError that receive_snapshot() returns or raises reaches the sender, including its message."""
     handler = pair.serve(None)
     handler.on_snapshot = lambda request, source: RaftError("boom 42")
@@ -140,22 +140,22 @@ def a_snapshot_that_is_refused_says_why(pair: _Pair) -> None:
     assert "boom 100" in str(error), f"the handler's error message is missing from: {error}"
 
 
-def a_snapshot_may_be_answered_without_reading_it(pair: _Pair) -> None:
+def early_response_stops_snapshot(pair: _Pair) -> None:
     """If the handler responds before reading the last byte, the sender gets the response and stops sending."""
     handler = pair.serve(None)
-    answer = InstallSnapshotResponse(pair.reply_header, 9, False)
-    handler.on_snapshot = lambda request, source: answer
-    assert _Sending(pair, _ENDLESS).result() == answer
+    response = InstallSnapshotResponse(pair.reply_header, 9, False)
+    handler.on_snapshot = lambda request, source: response
+    assert _Sending(pair, _ENDLESS).result() == response
 
     def read_some(request: InstallSnapshotRequest, source: SnapshotSource) -> InstallSnapshotResponse:
         source.read(100_000)
-        return answer
+        return response
 
     handler.on_snapshot = read_some
-    assert _Sending(pair, _ENDLESS).result() == answer
+    assert _Sending(pair, _ENDLESS).result() == response
 
 
-def a_broken_source_is_no_snapshot(pair: _Pair) -> None:
+def source_failure_aborts_snapshot(pair: _Pair) -> None:
     """If the source raises or ends early, both sides fail and the handler never sees a complete snapshot."""
     handler = pair.serve(None)
     for end_at in (0, 300_000):
@@ -165,27 +165,29 @@ def a_broken_source_is_no_snapshot(pair: _Pair) -> None:
             failure = sending.expect_error(f"whose source ended with {error!r}")
             if error is not None:
                 assert failure.__cause__ is error, f"the source's error is not the __cause__ of {failure!r}"
-            if received.began.wait(_SHORT):
+            if received.began.wait(_SHORT_TIMEOUT):
                 received.expect_broken(f"after the source ended with {error!r} at offset {end_at}")
 
 
-def a_peer_that_reads_nothing_holds_a_snapshot_back(pair: _Pair) -> None:
+def snapshot_applies_backpressure(pair: _Pair) -> None:
     """The sender does not run far ahead of the peer, and fails after making no progress for its timeout."""
     handler = pair.serve(None)
     received = _Received(handler, _installed(pair))
     received.go_on.clear()
-    began = time.monotonic()
-    sending = _Sending(pair, _ENDLESS, timeout=_SHORT)
+    started = time.monotonic()
+    sending = _Sending(pair, _ENDLESS, timeout=_SHORT_TIMEOUT)
     sending.expect_error("to a peer that does not read")
-    assert time.monotonic() - began >= _SHORT, "install_snapshot failed before its timeout"
+    assert time.monotonic() - started >= _SHORT_TIMEOUT, "install_snapshot failed before its timeout"
     ahead = sending.source.position
     assert ahead <= 64 * 1024 * 1024, f"{ahead} bytes were sent to a peer that does not read"
     received.go_on.set()
-    if received.began.wait(_SHORT):  # on a busy machine, the sender may time out before the handler starts
+    if received.began.wait(
+        _SHORT_TIMEOUT
+    ):  # on a busy machine, the sender may time out before the handler starts
         received.expect_broken("after the sender timed out")
 
 
-def a_snapshot_delays_no_other(pair: _Pair) -> None:
+def snapshot_does_not_block_other_requests(pair: _Pair) -> None:
     """Votes, heartbeats and entries are delivered while a snapshot is being sent."""
     handler = pair.serve(
         lambda request: (
@@ -195,26 +197,24 @@ def a_snapshot_delays_no_other(pair: _Pair) -> None:
     received = _Received(handler, _installed(pair))
     received.go_on.clear()
     sending = _Sending(pair, _ENDLESS)
-    assert received.began.wait(_PATIENCE), "the snapshot never reached the peer's handler"
+    assert received.began.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
     for request in (AppendEntriesRequest(pair.header, 7), pair.append(1, _entries(1))):
-        answer = _soon(lambda request=request: pair.a.call(pair.peer, request, _PATIENCE))  # type: ignore[misc]
-        assert answer == pair.appended(request)
+        response = _soon(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
+        assert response == pair.appended(request)
     assert pair.vote() == pair.granted()
     sending.is_over = True
     sending.expect_error("that was canceled")
     received.go_on.set()
 
 
-def a_snapshot_that_is_over_ends_soon(pair: _Pair) -> None:
-    """Once is_over() returns True, install_snapshot() raises even if it is blocked, and the handler's read
-    fails.
-    """
+def snapshot_can_be_canceled(pair: _Pair) -> None:
+    """Once is_over() returns True, even a blocked install_snapshot() raises, and the handler's read fails."""
     handler = pair.serve(None)
     for size in (_ENDLESS, 100):  # blocked on flow control, then blocked on the response
         received = _Received(handler, _installed(pair), 50)
         received.go_on.clear()
         sending = _Sending(pair, size)
-        assert received.began.wait(_PATIENCE), "the snapshot never reached the peer's handler"
+        assert received.began.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
         sending.is_over = True
         sending.expect_error("that was canceled")
         received.go_on.set()
@@ -222,12 +222,12 @@ def a_snapshot_that_is_over_ends_soon(pair: _Pair) -> None:
             received.expect_broken("after the sender canceled")
 
 
-def close_ends_snapshots(pair: _Pair) -> None:
+def receiver_close_aborts_snapshots(pair: _Pair) -> None:
     """Closing the receiver aborts a snapshot in flight on both sides. No threads remain once both are closed."""
     handler = pair.serve(None)
     received = _Received(handler, _installed(pair))
     sending = _Sending(pair, _ENDLESS)
-    assert received.began.wait(_PATIENCE), "the snapshot never reached the peer's handler"
+    assert received.began.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
     _soon(pair.b.close)
     sending.expect_error("to a peer that closed")
     received.expect_broken("after close()")
@@ -238,14 +238,12 @@ def close_ends_snapshots(pair: _Pair) -> None:
     )
 
 
-def closing_the_sender_ends_snapshots(pair: _Pair) -> None:
-    """Closing the sender's transport makes install_snapshot() raise immediately, and the handler's read
-    fails.
-    """
+def sender_close_aborts_snapshots(pair: _Pair) -> None:
+    """Closing the sender makes install_snapshot() raise immediately, and the handler's read fails."""
     handler = pair.serve(None)
     received = _Received(handler, _installed(pair))
     sending = _Sending(pair, _ENDLESS)
-    assert received.began.wait(_PATIENCE), "the snapshot never reached the peer's handler"
+    assert received.began.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
     _soon(pair.a.close)
     sending.expect_error("when its transport closed")
     received.expect_broken("after the sender closed")
@@ -267,29 +265,29 @@ class _Later(Generic[T]):
 
     def result(self) -> T:
         try:
-            outcome = self._done.get(timeout=_PATIENCE)
+            outcome = self._done.get(timeout=_EVENT_TIMEOUT)
         except Empty:
-            raise AssertionError(f"a call was still blocked after {_PATIENCE:g} s") from None
+            raise AssertionError(f"a call was still blocked after {_EVENT_TIMEOUT:g} s") from None
         if isinstance(outcome, BaseException):
             raise outcome
         return outcome
 
 
-SNAPSHOT_PROMISES: tuple[Callable[[_Pair], None], ...] = (
-    a_snapshot_arrives_as_it_was_sent,
-    a_snapshot_that_is_refused_says_why,
-    a_snapshot_may_be_answered_without_reading_it,
-    a_broken_source_is_no_snapshot,
-    a_peer_that_reads_nothing_holds_a_snapshot_back,
-    a_snapshot_delays_no_other,
-    a_snapshot_that_is_over_ends_soon,
-    close_ends_snapshots,
-    closing_the_sender_ends_snapshots,
+SNAPSHOT_CONTRACTS: tuple[Callable[[_Pair], None], ...] = (
+    snapshot_arrives_intact,
+    snapshot_error_reaches_sender,
+    early_response_stops_snapshot,
+    source_failure_aborts_snapshot,
+    snapshot_applies_backpressure,
+    snapshot_does_not_block_other_requests,
+    snapshot_can_be_canceled,
+    receiver_close_aborts_snapshots,
+    sender_close_aborts_snapshots,
 )
 """Contracts that apply only to transports that override ``install_snapshot``."""
 
 
-def a_peer_that_closes_breaks_its_pipelines(pair: _Pair) -> None:
+def peer_close_fails_pipelines(pair: _Pair) -> None:
     """When the peer closes, on_error is called exactly once, and send() then raises TransportError."""
     handler = pair.serve(pair.appended)
     stream = _Stream(pair)
@@ -305,7 +303,7 @@ def a_peer_that_closes_breaks_its_pipelines(pair: _Pair) -> None:
     _expect_transport_error(lambda: stream.send(pair.append(3)), "send() on a broken pipeline")
 
 
-def a_closed_pipeline_is_closed(pair: _Pair) -> None:
+def closed_pipeline_rejects_sends(pair: _Pair) -> None:
     """AppendPipeline.close() is idempotent and makes send() raise TransportError. A new pipeline still works."""
     pair.serve(pair.appended)
     stream = _Stream(pair)
@@ -316,22 +314,22 @@ def a_closed_pipeline_is_closed(pair: _Pair) -> None:
     _expect_transport_error(lambda: stream.send(pair.append(2)), "send() on a closed pipeline")
     again = _Stream(pair)
     again.send(pair.append(3))
-    answer = again.next("the response on a new pipeline")
-    assert answer == pair.appended(pair.append(3)), f"unexpected response on a new pipeline: {answer}"
+    response = again.next("the response on a new pipeline")
+    assert response == pair.appended(pair.append(3)), f"unexpected response on a new pipeline: {response}"
 
 
-def close_wakes_callers(pair: _Pair) -> None:
+def close_fails_pending_calls(pair: _Pair) -> None:
     """close() immediately fails calls in flight with TransportError, without waiting for their timeouts."""
     handler = pair.serve(None)
     waiting = [_Later(lambda: pair.a.call(pair.peer, pair.vote_request(), 600.0)) for _ in range(3)]
     for _ in waiting:
         handler.next("the request")
     _soon(pair.a.close)
-    for one in waiting:
-        _expect_transport_error(one.result, "a call in flight when its transport closed")
+    for call in waiting:
+        _expect_transport_error(call.result, "a call in flight when its transport closed")
 
 
-def close_breaks_pipelines(pair: _Pair) -> None:
+def close_fails_pipelines(pair: _Pair) -> None:
     """close() fails the pipelines that the transport has opened."""
     handler = pair.serve(None)
     stream = _Stream(pair)
@@ -342,7 +340,7 @@ def close_breaks_pipelines(pair: _Pair) -> None:
     _expect_transport_error(lambda: stream.send(pair.append(2)), "send() after its transport was closed")
 
 
-def a_closed_transport_says_so(pair: _Pair) -> None:
+def closed_transport_rejects_calls(pair: _Pair) -> None:
     """close() is idempotent and may precede serve(). Afterward, call() and pipeline() raise TransportError."""
     for _ in range(2):
         _soon(pair.a.close)
@@ -352,7 +350,7 @@ def a_closed_transport_says_so(pair: _Pair) -> None:
     )
 
 
-def a_forgotten_peer_can_be_called_again(pair: _Pair) -> None:
+def forgotten_peer_can_be_called_again(pair: _Pair) -> None:
     """forget() releases the resources for a peer and accepts unknown peers. A later call reconnects."""
     pair.serve(lambda request: pair.granted())
     _soon(lambda: pair.a.forget(pair.peer))
@@ -362,14 +360,14 @@ def a_forgotten_peer_can_be_called_again(pair: _Pair) -> None:
     assert pair.vote() == pair.granted()
 
 
-def close_ends_every_thread(pair: _Pair) -> None:
+def close_stops_all_threads(pair: _Pair) -> None:
     """close() stops every thread that the transport started, even with calls and pipelines in flight."""
     handler = pair.serve(lambda request: pair.granted() if isinstance(request, RequestVoteRequest) else None)
     pair.vote()
     streams = [_Stream(pair) for _ in range(2)]
     for stream in streams:
         stream.send(pair.append(1, _entries(1)))
-    caller = _Later(lambda: pair.a.call(pair.peer, pair.append(1, _entries(1)), _PATIENCE))
+    caller = _Later(lambda: pair.a.call(pair.peer, pair.append(1, _entries(1)), _EVENT_TIMEOUT))
     handler.next("a request")
     _soon(pair.a.close)
     _soon(pair.b.close)

@@ -30,9 +30,9 @@ MakePair = Callable[[], tuple[Transport, Transport]]
 _OnSnapshot = Callable[[InstallSnapshotRequest, SnapshotSource], InstallSnapshotResponse | RaftError]
 T = TypeVar("T")
 
-_PATIENCE = 10.0
+_EVENT_TIMEOUT = 10.0
 """Seconds to wait for an expected event before the check fails."""
-_SHORT = 0.2
+_SHORT_TIMEOUT = 0.2
 
 
 class _Handler:
@@ -41,15 +41,15 @@ class _Handler:
     It records every request, and responds immediately if the given function returns a response.
     """
 
-    def __init__(self, answer: Callable[[Request], Response | RaftError | None] | None) -> None:
-        self._answer = answer
+    def __init__(self, respond: Callable[[Request], Response | RaftError | None] | None) -> None:
+        self._respond = respond
         self.received: SimpleQueue[IncomingRpc] = SimpleQueue()
         self.on_snapshot: _OnSnapshot = lambda request, source: TransportError("unexpected snapshot")
 
     def receive(self, rpc: IncomingRpc) -> None:
-        answer = None if self._answer is None else self._answer(rpc.request)
-        if answer is not None:
-            rpc.respond(answer)
+        response = None if self._respond is None else self._respond(rpc.request)
+        if response is not None:
+            rpc.respond(response)
         self.received.put(rpc)
 
     def receive_snapshot(
@@ -59,7 +59,7 @@ class _Handler:
 
     def next(self, what: str) -> IncomingRpc:
         try:
-            return self.received.get(timeout=_PATIENCE)
+            return self.received.get(timeout=_EVENT_TIMEOUT)
         except Empty:
             raise AssertionError(f"{what} never reached the peer's handler") from None
 
@@ -77,13 +77,13 @@ class _Pair:
         self.sends_snapshots = type(self.a).install_snapshot is not Transport.install_snapshot
         self.sources: list[_Bytes] = []  # the sources of the snapshots sent so far
 
-    def serve(self, answer: Callable[[Request], Response | RaftError | None] | None) -> _Handler:
-        handler = _Handler(answer)
+    def serve(self, respond: Callable[[Request], Response | RaftError | None] | None) -> _Handler:
+        handler = _Handler(respond)
         self.b.serve(handler)
         self.a.serve(_Handler(None))
         return handler
 
-    def vote(self, timeout: float = _PATIENCE, term: int = 7) -> Response:
+    def vote(self, timeout: float = _EVENT_TIMEOUT, term: int = 7) -> Response:
         return _soon(lambda: self.a.call(self.peer, self.vote_request(term), timeout), timeout)
 
     def vote_request(self, term: int = 7) -> RequestVoteRequest:
@@ -126,7 +126,7 @@ class _Stream:
 
     def next(self, what: str) -> AppendEntriesResponse | RaftError:
         try:
-            return self.events.get(timeout=_PATIENCE)
+            return self.events.get(timeout=_EVENT_TIMEOUT)
         except Empty:
             raise AssertionError(f"timed out waiting for {what}") from None
 
@@ -136,7 +136,9 @@ class _Stream:
 
     def expect_nothing(self, when: str) -> None:
         with suppress(Empty):
-            raise AssertionError(f"{self.events.get(timeout=_SHORT)!r} was unexpectedly delivered {when}")
+            raise AssertionError(
+                f"{self.events.get(timeout=_SHORT_TIMEOUT)!r} was unexpectedly delivered {when}"
+            )
 
 
 def _soon(function: Callable[[], T], timeout: float = 0.0) -> T:
@@ -154,9 +156,9 @@ def _soon(function: Callable[[], T], timeout: float = 0.0) -> T:
 
     threading.Thread(target=run, daemon=True, name="check-transport").start()
     try:
-        return outcome.get(timeout=timeout + _PATIENCE)()
+        return outcome.get(timeout=timeout + _EVENT_TIMEOUT)()
     except Empty:
-        raise AssertionError(f"a call did not return within {timeout + _PATIENCE:g} s") from None
+        raise AssertionError(f"a call did not return within {timeout + _EVENT_TIMEOUT:g} s") from None
 
 
 def _raise(error: BaseException) -> Any:
@@ -176,9 +178,9 @@ def _expect_transport_error(function: Callable[[], object], when: str) -> Transp
 
 
 def _eventually(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _EVENT_TIMEOUT
     while not condition():
-        assert time.monotonic() < deadline, f"{what} (waited {_PATIENCE:g} s)"
+        assert time.monotonic() < deadline, f"{what} (waited {_EVENT_TIMEOUT:g} s)"
         time.sleep(0.002)
 
 
@@ -210,9 +212,7 @@ class _Bytes(RawIOBase):
 
 
 def _pattern(start: int, count: int) -> bytes:
-    """Return ``count`` bytes, from offset ``start``, of a non-repeating pattern that reveals reordered
-    chunks.
-    """
+    """Return ``count`` bytes at offset ``start`` of a non-repeating pattern that reveals reordering."""
     first, last = start // 8, (start + count) // 8 + 1
     numbers = b"".join(number.to_bytes(8, "big") for number in range(first, last))
     return numbers[start % 8 : start % 8 + count]

@@ -69,22 +69,22 @@ class CrashAfterSnapshot(Adversary):
 
     name = "crash after snapshot"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        leader = _next_leader(plot)
-        peer = rng.choice(_others(plot.cluster, leader))
+    def act(self, script: Plot, rng: random.Random) -> None:
+        leader = _next_leader(script)
+        peer = rng.choice(_others(script.cluster, leader))
         sender = f"-repl-{peer.id}"
-        plot.hold(lambda task: task.group is leader.group and sender in task.name)
-        plot.wait(lambda: self._lags(peer, leader), 0.5)
-        spawn_sender(plot.cluster, leader, peer)
-        if plot.wait(lambda: peer.disk.closing, 1.0, look_every=1e-5):
-            plot.wait(lambda: not peer.disk.closing, 1.0, look_every=1e-5)
-            plot.pause(rng.choice([0.0, 0.0005, 0.001]))
-            plot.note("dies behind a snapshot", peer.id)
-            plot.crash(peer, power_loss=rng.random() < 0.5)
-        plot.release()
-        plot.pause(rng.choice([0.05, 0.5]))
-        plot.revive(peer)
-        plot.pause(rng.choice([0.1, 0.5]))
+        script.hold(lambda task: task.group is leader.group and sender in task.name)
+        script.wait(lambda: self._lags(peer, leader), 0.5)
+        spawn_sender(script.cluster, leader, peer)
+        if script.wait(lambda: peer.disk.closing, 1.0, look_every=1e-5):
+            script.wait(lambda: not peer.disk.closing, 1.0, look_every=1e-5)
+            script.pause(rng.choice([0.0, 0.0005, 0.001]))
+            script.note("dies behind a snapshot", peer.id)
+            script.crash(peer, power_loss=rng.random() < 0.5)
+        script.release()
+        script.pause(rng.choice([0.05, 0.5]))
+        script.revive(peer)
+        script.pause(rng.choice([0.1, 0.5]))
 
     @staticmethod
     def _lags(peer: SimServer, leader: SimServer) -> bool:
@@ -94,22 +94,20 @@ class CrashAfterSnapshot(Adversary):
 
 
 class CrashBetweenSteps(Adversary):
-    """A server crashes between two related durable writes, preferably in a window not yet covered in this
-    run.
-    """
+    """A server crashes between two related durable writes, preferably in a window not yet covered."""
 
     name = "crash between steps"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, is_eager = plot.cluster, rng.random() < 0.2
-        victim = plot.wait(lambda: self._that_stands_between(cluster, is_eager), 1.0)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, is_eager = script.cluster, rng.random() < 0.2
+        victim = script.wait(lambda: self._that_stands_between(cluster, is_eager), 1.0)
         if victim is None:
             return
-        plot.note("dies between two steps", victim.id)
-        plot.crash(victim, power_loss=rng.random() < 0.5)
-        plot.pause(rng.choice([0.0, 0.05, 0.5]))
-        plot.revive(victim)
-        plot.pause(rng.choice([0.05, 0.3]))
+        script.note("dies between two steps", victim.id)
+        script.crash(victim, power_loss=rng.random() < 0.5)
+        script.pause(rng.choice([0.0, 0.05, 0.5]))
+        script.revive(victim)
+        script.pause(rng.choice([0.05, 0.3]))
 
     @staticmethod
     def _that_stands_between(cluster: SimCluster, is_eager: bool) -> SimServer | None:
@@ -117,11 +115,11 @@ class CrashBetweenSteps(Adversary):
 
         Windows that this run has already covered count only if ``is_eager`` is true.
         """
-        judge = cluster.judge
+        checker = cluster.checker
         for server in cluster.servers.values():
             if server.is_up and (server.disk.in_flight is not None or server.disk.closing):
-                window = window_of(server, judge.seen(server.id))
-                if window is not None and (is_eager or window not in judge.coverage):
+                window = window_of(server, checker.seen(server.id))
+                if window is not None and (is_eager or window not in checker.coverage):
                     return server
         return None
 
@@ -137,18 +135,18 @@ class LateOrders(LateEntries):
             self._sent.append((src, dst, request))
             del self._sent[: -self._KEPT]
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, leader = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _next_leader(script)
         term = _term(leader)
-        for src, dst, order in self._sent:
-            if src == leader.address and order.term < term:
-                cluster.network.deliver_again(src, dst, order, rng.expovariate(1.0) * 0.05)
-        plot.pause(rng.choice([0.05, 0.5]))
-        given = [src for src, _, order in self._sent]
-        back = [one for one in _others(cluster, leader) if one.address in given]
-        target = rng.choice(back or _others(cluster, leader))
-        question: Question = lambda raft: raft.leadership_transfer(target.id)  # noqa: E731
-        ask(cluster, leader, Kind.TRANSFER, question, _HANDS_OVER_WITHIN, target.id)
+        for src, dst, request in self._sent:
+            if src == leader.address and request.term < term:
+                cluster.network.deliver_again(src, dst, request, rng.expovariate(1.0) * 0.05)
+        script.pause(rng.choice([0.05, 0.5]))
+        senders = [src for src, _, request in self._sent]
+        former_leaders = [one for one in _others(cluster, leader) if one.address in senders]
+        target = rng.choice(former_leaders or _others(cluster, leader))
+        call: Question = lambda raft: raft.leadership_transfer(target.id)  # noqa: E731
+        ask(cluster, leader, Kind.TRANSFER, call, _HANDS_OVER_WITHIN, target.id)
 
 
 BLIND_SPOTS: tuple[type[Fault], ...] = (Crowd, Deaf, CrashAfterSnapshot)

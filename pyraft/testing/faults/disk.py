@@ -58,8 +58,8 @@ class FailingDisk(Fault):
 
 def _may_lose_a_disk(cluster: SimCluster) -> bool:
     """Return whether the cluster can survive the loss of any single server's disk."""
-    servers, judge = list(cluster.servers.values()), cluster.judge
-    return len(servers) >= 3 and all(map(judge.holds_its_past, servers)) and judge.may_lose_one()
+    servers, checker = list(cluster.servers.values()), cluster.checker
+    return len(servers) >= 3 and all(map(checker.holds_its_past, servers)) and checker.may_lose_one()
 
 
 class LostDisk(Fault):
@@ -89,7 +89,7 @@ class LostDisk(Fault):
         else:
             index, disk.is_truncated = 0, True
         cluster.scheduler.note(damage, server.id, index)
-        cluster.judge.damaged(server.id)
+        cluster.checker.damaged(server.id)
         cluster.crash(server)
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
@@ -108,8 +108,8 @@ class DamagedSnapshot(Fault):
         damaged = server.disk.damage_snapshot()
         if damaged:
             cluster.scheduler.note("damaged snapshot", server.id, damaged)
-            cluster.judge.damaged(server.id)
-            cluster.judge.scout.reached("snapshot damaged")
+            cluster.checker.damaged(server.id)
+            cluster.checker.scout.reached("snapshot damaged")
             cluster.crash(server)
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
@@ -147,11 +147,11 @@ def _ask(cluster: SimCluster, raft: Raft, as_backup: bool) -> None:
         meta = (raft.backup(file) if as_backup else raft.snapshot()).result(10.0)
     except (RaftError, TimeoutError):
         return  # nothing new to snapshot, or the server is shutting down
-    cluster.judge.check_snapshot(raft, applied, meta.index)
+    cluster.checker.check_snapshot(raft, applied, meta.index)
     if as_backup:
         file.seek(0)
         assert check_backup(file).index == meta.index
-        cluster.judge.scout.reached("backup written")
+        cluster.checker.scout.reached("backup written")
 
 
 # Experiments: disks that falsely report writes as durable. The checkers must detect each of them.

@@ -24,25 +24,25 @@ class LateVotes(Adversary):
 
     name = "late votes"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, former = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, former = script.cluster, _next_leader(script)
         term = _term(former)
         others = _others(cluster, former)
-        plot.cut_off(former)
-        found = plot.wait(lambda: next((one for one in others if _stands(one, term)), None), 6.0)
+        script.cut_off(former)
+        found = script.wait(lambda: next((one for one in others if _stands(one, term)), None), 6.0)
         if found is None:
             return
-        candidate, group, stood = found, found.group, _term(found)
+        candidate, group, campaign_term = found, found.group, _term(found)
         held = [task for task in cluster.scheduler.tasks(group) if "-vote-" in task.name]
-        plot.note("holds the votes for", candidate.id, stood, len(held))
-        plot.hold(lambda task: task in held)
-        plot.let_win(candidate, others)
-        if plot.wait(lambda: _stands(candidate, stood), 4.0, look_every=1e-4):
-            plot.cut_off(candidate)
-        plot.release()
-        plot.pause(rng.choice([0.05, 0.5]))
-        plot.mend()
-        plot.pause(rng.choice([0.0, 0.5]))
+        script.note("holds the votes for", candidate.id, campaign_term, len(held))
+        script.hold(lambda task: task in held)
+        script.let_win(candidate, others)
+        if script.wait(lambda: _stands(candidate, campaign_term), 4.0, look_every=1e-4):
+            script.cut_off(candidate)
+        script.release()
+        script.pause(rng.choice([0.05, 0.5]))
+        script.mend()
+        script.pause(rng.choice([0.0, 0.5]))
 
 
 def _stands(server: SimServer, after_term: int) -> bool:
@@ -50,37 +50,35 @@ def _stands(server: SimServer, after_term: int) -> bool:
     raft = server.raft
     if raft is None or not server.is_up or raft.state is not RaftState.CANDIDATE:
         return False
-    ballot = raft._state.ballot
-    return ballot.term > after_term and ballot.voted_for == server.id
+    hard_state = raft._state.ballot
+    return hard_state.term > after_term and hard_state.voted_for == server.id
 
 
 class AskNewLeader(Adversary):
-    """The leader crashes before its followers learn the commit index, and its successor immediately gets
-    reads.
-    """
+    """The leader crashes before its followers learn the commit index, and its successor gets reads."""
 
     name = "ask new leader"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, old = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, old = script.cluster, _next_leader(script)
         others, term = _others(cluster, old), _term(old)
-        if not plot.wait(lambda: leads(old) and _knows_more(old, others), 1.0, look_every=1e-4):
+        if not script.wait(lambda: leads(old) and _knows_more(old, others), 1.0, look_every=1e-4):
             return
-        plot.crash(old, power_loss=rng.random() < 0.3)
+        script.crash(old, power_loss=rng.random() < 0.3)
         for one in others:  # delays entries but not heartbeats
             cluster.slow_disk(one, rng.choice([0.0, 0.005, 0.02]))
-        new = plot.wait(lambda: _leader_after(others, term), 8.0, look_every=1e-4)
+        new = script.wait(lambda: _leader_after(others, term), 8.0, look_every=1e-4)
         if new is not None:
             cluster.slow_disk(new, 0.0)
-            self.await_moment(plot, new)
-            plot.note("asks who leads now", new.id)
+            self.await_moment(script, new)
+            script.note("asks who leads now", new.id)
             _ask_all(cluster, new, self.name, rng.choice([1, 3]))
-            plot.pause(0.05)
+            script.pause(0.05)
         self.repair(cluster)
-        plot.revive(old)
-        plot.pause(rng.choice([0.1, 0.5]))
+        script.revive(old)
+        script.pause(rng.choice([0.1, 0.5]))
 
-    def await_moment(self, plot: Plot, new: SimServer) -> None:
+    def await_moment(self, script: Plot, new: SimServer) -> None:
         """Wait for the right time to send reads to the new leader. By default, return immediately."""
 
     def repair(self, cluster: SimCluster) -> None:
@@ -99,24 +97,24 @@ class AskFormerLeader(Adversary):
 
     name = "ask former leader"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, old = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, old = script.cluster, _next_leader(script)
         term, target = _term(old), rng.choice(_others(cluster, old))
         others = _others(cluster, old)
-        question: Question = partial(_hand_over, target=target.id)
-        work = partial(ask, cluster, old, Kind.TRANSFER, question, _PATIENCE, target.id)
+        call: Question = partial(_hand_over, target=target.id)
+        work = partial(ask, cluster, old, Kind.TRANSFER, call, _PATIENCE, target.id)
         cluster.askers.append(cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _drop(work())))
-        if not plot.wait(lambda: _is_candidate(target, term), 1.0, look_every=1e-5):
-            plot.pause(0.5)
+        if not script.wait(lambda: _is_candidate(target, term), 1.0, look_every=1e-5):
+            script.pause(0.5)
             return
-        plot.cut_off(old)
-        plot.wait(lambda: any([_has_begun(one, term) for one in others]), 2.0)
+        script.cut_off(old)
+        script.wait(lambda: any([_has_begun(one, term) for one in others]), 2.0)
         if leads(old):
-            plot.note("asks who has handed over", old.id)
+            script.note("asks who has handed over", old.id)
             _ask_all(cluster, old, self.name, rng.choice([1, 3]))
-        plot.pause(rng.choice([0.05, 0.5]))
-        plot.mend()
-        plot.pause(rng.choice([0.1, 0.5]))
+        script.pause(rng.choice([0.05, 0.5]))
+        script.mend()
+        script.pause(rng.choice([0.1, 0.5]))
 
 
 def _hand_over(raft: Raft, target: str) -> Any:
@@ -143,8 +141,8 @@ def _has_begun(server: SimServer, term: int) -> bool:
 
 def _ask_all(cluster: SimCluster, server: SimServer, name: str, times: int) -> None:
     """Send ``times`` read index and leader verification requests to ``server``, each from its own thread."""
-    for kind, question in [(Kind.READ, _read), (Kind.VERIFY, _verify)] * times:
-        work = partial(ask, cluster, server, kind, question, _PATIENCE)
+    for kind, call in [(Kind.READ, _read), (Kind.VERIFY, _verify)] * times:
+        work = partial(ask, cluster, server, kind, call, _PATIENCE)
         cluster.askers.append(cluster.scheduler.spawn(name, lambda work=work: _drop(work())))  # type: ignore[misc]
 
 

@@ -31,13 +31,13 @@ class _ForeignLog(Fault):
         self._asking = 0  # number of requests to add the server that are still in flight
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        committed = cluster.judge.committed
+        committed = cluster.checker.committed
         if self._is_there or len(committed) <= _FEWEST_ENTRIES or not _is_whole(committed):
             return
         if self._stranger is None:
             self._stranger = cluster.add_server()
         server = self._stranger
-        if self._asking or not cluster.judge.roster.is_forgotten(server.id):
+        if self._asking or not cluster.checker.roster.is_forgotten(server.id):
             return  # The server may have joined with an empty disk, so the cluster may depend on its data.
         logs = self.log_for(server, committed[1 : rng.randint(_FEWEST_ENTRIES, len(committed) - 1) + 1], rng)
         if logs is None:
@@ -68,16 +68,12 @@ class _ForeignLog(Fault):
         self._asking -= 1
 
     def log_for(self, server: SimServer, committed: list[Log], rng: random.Random) -> list[Log] | None:
-        """Build the server's foreign log from a prefix of the committed log. Return None if that is
-        impossible.
-        """
+        """Build a foreign log from a prefix of the committed log, or return None if that is impossible."""
         raise NotImplementedError
 
 
 class OtherClustersDisk(_ForeignLog):
-    """A server comes from another cluster: its log has the same indexes and terms but a different first
-    entry.
-    """
+    """A server from another cluster has a log with the same indexes and terms but different contents."""
 
     name = "other cluster's disk"
 
@@ -92,9 +88,7 @@ class OtherClustersDisk(_ForeignLog):
 
 
 class DifferingEntry(_ForeignLog):
-    """One bit of an old entry differs from the cluster's log, and the checksum on disk matches the changed
-    entry.
-    """
+    """One bit of an old entry differs from the cluster's log, but its checksum on disk is valid."""
 
     name = "differing entry"
 

@@ -32,14 +32,16 @@ class LeaseTrap(Adversary):
         for server in cluster.servers.values():
             cluster.thaw(server)
 
-    def ask_once_replaced(self, plot: Plot, old: SimServer, others: list[SimServer], seconds: float) -> None:
+    def ask_once_replaced(
+        self, script: Plot, old: SimServer, others: list[SimServer], seconds: float
+    ) -> None:
         """Send reads to the old leader as soon as a new leader has committed an entry, or after ``seconds``."""
         term = _term(old)
-        plot.note("waits for another leader", self.name, old.id)
-        plot.wait(lambda: any([_has_begun(one, term) for one in others]), seconds, look_every=1e-4)
+        script.note("waits for another leader", self.name, old.id)
+        script.wait(lambda: any([_has_begun(one, term) for one in others]), seconds, look_every=1e-4)
         if leads(old):
-            _ask_all(plot.cluster, old, self.name, 2)
-        plot.pause(0.05)
+            _ask_all(script.cluster, old, self.name, 2)
+        script.pause(0.05)
 
 
 class RestartedVoters(LeaseTrap):
@@ -47,18 +49,18 @@ class RestartedVoters(LeaseTrap):
 
     name = "restarted voters"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, old = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, old = script.cluster, _next_leader(script)
         others = _others(cluster, old)
-        plot.cut_off(old)
+        script.cut_off(old)
         for voter in others:
-            plot.crash(voter)
-        plot.revive(*others)
-        plot.wait(lambda: all([voter.is_serving for voter in others]), 0.5, look_every=1e-4)
+            script.crash(voter)
+        script.revive(*others)
+        script.wait(lambda: all([voter.is_serving for voter in others]), 0.5, look_every=1e-4)
         _let_stand(cluster, max(others, key=lambda one: one.disk.last_index), self.name)
-        self.ask_once_replaced(plot, old, others, cluster.config.heartbeat_timeout)
-        plot.mend()
-        plot.pause(rng.choice([0.1, 1.0]))
+        self.ask_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
+        script.mend()
+        script.pause(rng.choice([0.1, 1.0]))
 
 
 class StandsByItself(LeaseTrap):
@@ -66,16 +68,16 @@ class StandsByItself(LeaseTrap):
 
     name = "stands by itself"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, old = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, old = script.cluster, _next_leader(script)
         others = rng.sample(_others(cluster, old), len(cluster.servers) - 1)
-        _leave_alone(plot, old, *others[: len(others) // 2])
+        _leave_alone(script, old, *others[: len(others) // 2])
         if leads(old):
-            plot.cut_off(old)
+            script.cut_off(old)
             _let_stand(cluster, others[-1], self.name)
-            self.ask_once_replaced(plot, old, others, cluster.config.heartbeat_timeout)
-        plot.mend()
-        plot.pause(rng.choice([0.1, 1.0]))
+            self.ask_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
+        script.mend()
+        script.pause(rng.choice([0.1, 1.0]))
 
 
 class SleepingLeader(LeaseTrap):
@@ -86,22 +88,22 @@ class SleepingLeader(LeaseTrap):
 
     name = "sleeping leader"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, old = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, old = script.cluster, _next_leader(script)
         if old.is_frozen or not leads(old):
             return
         term, others = _term(old), _others(cluster, old)
         cluster.freeze(old)
-        plot.wait(lambda: any([_has_begun(one, term) for one in others]), 10.0)
-        plot.note("waits for another leader", self.name, old.id)
+        script.wait(lambda: any([_has_begun(one, term) for one in others]), 10.0)
+        script.note("waits for another leader", self.name, old.id)
         _ask_all(cluster, old, self.name, 2)
-        plot.pause(0.001)
+        script.pause(0.001)
         if old.is_frozen:
             # Use the clock value saved when the server froze, because another fault may have thawed it
             # briefly.
             old.clock.sleep(old.frozen_clock)
             cluster.thaw(old)
-        plot.pause(rng.choice([0.05, 0.5]))
+        script.pause(rng.choice([0.05, 0.5]))
 
 
 class StuckLeader(LeaseTrap):
@@ -109,27 +111,25 @@ class StuckLeader(LeaseTrap):
 
     name = "stuck leader"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, old = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, old = script.cluster, _next_leader(script)
         others = rng.sample(_others(cluster, old), len(cluster.servers) - 1)
-        few = (len(others) - 1) // 2
-        plot.cut_off(old, *others[:few])
-        plot.hold(lambda task: task.group is old.group and task.name.endswith("-main"))
-        self.ask_once_replaced(plot, old, others[few:], 5 * cluster.config.election_timeout)
-        plot.release()
-        plot.mend()
-        plot.pause(rng.choice([0.1, 1.0]))
+        ally_count = (len(others) - 1) // 2
+        script.cut_off(old, *others[:ally_count])
+        script.hold(lambda task: task.group is old.group and task.name.endswith("-main"))
+        self.ask_once_replaced(script, old, others[ally_count:], 5 * cluster.config.election_timeout)
+        script.release()
+        script.mend()
+        script.pause(rng.choice([0.1, 1.0]))
 
 
 class AskPromisedLeader(AskNewLeader):
-    """A new leader gets reads as soon as it has a lease grant, possibly before it has applied earlier
-    commits.
-    """
+    """A new leader gets reads once it has a lease grant, possibly before it has applied earlier commits."""
 
     name = "ask promised leader"
 
-    def await_moment(self, plot: Plot, new: SimServer) -> None:
-        plot.wait(
+    def await_moment(self, script: Plot, new: SimServer) -> None:
+        script.wait(
             lambda: any([one.promised_until > 0 for one in new.sessions.values()]), 0.1, look_every=1e-5
         )
 
@@ -139,8 +139,8 @@ class HeldReaders(AskNewLeader):
 
     name = "held readers"
 
-    def await_moment(self, plot: Plot, new: SimServer) -> None:
-        scheduler = plot.cluster.scheduler
+    def await_moment(self, script: Plot, new: SimServer) -> None:
+        scheduler = script.cluster.scheduler
         rng = scheduler.fresh_random(self.name)
 
         def draw() -> float:
@@ -155,40 +155,40 @@ class HeldReaders(AskNewLeader):
 
 
 class LateTransfer(LeaseTrap):
-    """A TimeoutNow request arrives after the leader has abandoned the transfer. The leader is then
-    partitioned.
-    """
+    """A TimeoutNow request arrives after the transfer was abandoned, and the leader is then partitioned."""
 
     name = "late transfer"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, old = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, old = script.cluster, _next_leader(script)
         others, group = _others(cluster, old), old.group
         target = rng.choice(others)
-        question = partial(_hand_over, target=target.id)
-        asked = partial(ask, cluster, old, Kind.TRANSFER, question, _PATIENCE, target.id)
+        call = partial(_hand_over, target=target.id)
+        asked = partial(ask, cluster, old, Kind.TRANSFER, call, _PATIENCE, target.id)
         cluster.askers.append(cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _drop(asked())))
-        tells = plot.wait(lambda: _thread_of(cluster, old, f"-transfer-{target.id}"), 1.0, look_every=1e-5)
-        if tells is not None:
-            plot.hold(lambda task: task is tells)
-            plot.pause(cluster.config.election_timeout * rng.choice([0.0, 1.5, 2.5]))
-            plot.release()
-            plot.wait(lambda: _is_candidate(target), 0.5, look_every=1e-5)
+        transfer_task = script.wait(
+            lambda: _thread_of(cluster, old, f"-transfer-{target.id}"), 1.0, look_every=1e-5
+        )
+        if transfer_task is not None:
+            script.hold(lambda task: task is transfer_task)
+            script.pause(cluster.config.election_timeout * rng.choice([0.0, 1.5, 2.5]))
+            script.release()
+            script.wait(lambda: _is_candidate(target), 0.5, look_every=1e-5)
             if leads(old) and old.group is group:
-                plot.cut_off(old)
-                self.ask_once_replaced(plot, old, others, cluster.config.heartbeat_timeout)
-        plot.mend()
-        plot.pause(rng.choice([0.1, 1.0]))
+                script.cut_off(old)
+                self.ask_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
+        script.mend()
+        script.pause(rng.choice([0.1, 1.0]))
 
 
-def _leave_alone(plot: Plot, leader: SimServer, *servers: SimServer) -> None:
+def _leave_alone(script: Plot, leader: SimServer, *servers: SimServer) -> None:
     """Partition ``servers`` from the leader only, and wait until they have lost contact with it.
 
     Most of them have not started an election yet when the call returns.
     """
-    cluster = plot.cluster
-    plot.cut(links_between(cluster, servers, [leader]) + links_between(cluster, [leader], servers))
-    plot.pause(cluster.config.heartbeat_timeout * 1.05)
+    cluster = script.cluster
+    script.cut(links_between(cluster, servers, [leader]) + links_between(cluster, [leader], servers))
+    script.pause(cluster.config.heartbeat_timeout * 1.05)
 
 
 def _let_stand(cluster: SimCluster, server: SimServer, name: str) -> None:

@@ -52,24 +52,24 @@ class Askers(Fault):
         self._count = 0
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._shift = shift = _Shift(cluster, rng)
+        self._shift = injection = _Shift(cluster, rng)
         for _ in range(rng.randint(1, self.most)):
             self._count += 1
             name = f"{self.name}-{self._count}"
             pace, stream = rng.choice(self.paces), random.Random(rng.random())
             cluster.askers.append(
-                cluster.scheduler.spawn(name, partial(self._work, shift, name, pace, stream))
+                cluster.scheduler.spawn(name, partial(self._work, injection, name, pace, stream))
             )
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         self._shift.is_over = True
 
-    def _work(self, shift: _Shift, name: str, pace: float, rng: random.Random) -> None:
+    def _work(self, injection: _Shift, name: str, pace: float, rng: random.Random) -> None:
         while True:
-            shift.cluster.scheduler.sleep(rng.expovariate(1.0) * pace)
-            if shift.is_over:
+            injection.cluster.scheduler.sleep(rng.expovariate(1.0) * pace)
+            if injection.is_over:
                 return
-            self.ask_once(shift.cluster, name, rng)
+            self.ask_once(injection.cluster, name, rng)
 
     @abstractmethod
     def ask_once(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
@@ -105,7 +105,7 @@ class Churn(Askers):
         self._looked = [0]  # indexes of the configurations that operators have read
 
     def ask_once(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
-        members = cluster.judge.members
+        members = cluster.checker.members
         actions: list[tuple[int, Callable[[SimCluster, Configuration, random.Random], None]]] = [
             (3 if len(cluster.servers) < self._most_servers else 0, self._add_new),
             (4, self._add_again),
@@ -125,10 +125,10 @@ class Churn(Askers):
         self._add(cluster, cluster.add_server(), rng)
 
     def _add_again(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
-        strangers = [server for server in cluster.servers.values() if members.find(server.id) is None]
-        if not strangers:
+        non_members = [server for server in cluster.servers.values() if members.find(server.id) is None]
+        if not non_members:
             return
-        server = rng.choice(strangers)
+        server = rng.choice(non_members)
         if rng.random() < 0.5 and self._may_renew(cluster, server):
             cluster.renew(server)
         elif not server.is_serving and not server.is_frozen:
@@ -139,7 +139,7 @@ class Churn(Askers):
         """Return whether the server's disk can be wiped: no server depends on it, and no change is in flight."""
         if server.is_frozen or self._asked.get(server.id):
             return False
-        return cluster.judge.roster.is_forgotten(server.id)
+        return cluster.checker.roster.is_forgotten(server.id)
 
     def _add(self, cluster: SimCluster, server: SimServer, rng: random.Random) -> None:
         id, address = server.id, server.address
@@ -203,8 +203,8 @@ class Churn(Askers):
             (lambda raft, prev, s: _add_twin(raft, chosen.id, s), None),
             (lambda raft, prev, s: raft.remove_server(members.servers[0].id, prev, s), stale),
         ]
-        change, upon = rng.choice(changes)
-        self._change(cluster, rng, "nobody", change, upon)
+        change, expected_index = rng.choice(changes)
+        self._change(cluster, rng, "nobody", change, expected_index)
 
     def _change(
         self,
@@ -212,33 +212,33 @@ class Churn(Askers):
         rng: random.Random,
         id: str,
         change: Callable[[Raft, int, float], Any],
-        upon: int | None = None,
+        expected_index: int | None = None,
     ) -> Reply:
         """Request a membership change for server ``id`` and wait for the result.
 
         If ``expected_index`` is given, the change applies only while the configuration with that index is the
         current one.
         """
-        decides_upon = rng.random() < 0.3  # make the change conditional on a configuration read earlier
+        is_conditional = rng.random() < 0.3  # make the change conditional on a configuration read earlier
         seconds = rng.choice([0.1, 1.0, 3.0])
-        hands_over = rng.random() < 0.1  # another operator has just requested a leadership transfer
+        transfers_first = rng.random() < 0.1  # another operator has just requested a leadership transfer
 
-        def question(raft: Raft) -> Any:
-            nonlocal upon
-            if hands_over:
+        def call(raft: Raft) -> Any:
+            nonlocal expected_index
+            if transfers_first:
                 raft.leadership_transfer()
-            if decides_upon:
+            if is_conditional:
                 self._looked.append(raft.get_configuration().index)
-            if upon is None:  # half of the operators act on an older read
-                upon = self._looked[-1 - len(self._looked) % 2] if decides_upon else 0
-            return change(raft, upon, seconds)
+            if expected_index is None:  # half of the operators act on an older read
+                expected_index = self._looked[-1 - len(self._looked) % 2] if is_conditional else 0
+            return change(raft, expected_index, seconds)
 
         self._asked[id] = self._asked.get(id, 0) + 1
-        reply = ask(cluster, _any_target(cluster, rng), Kind.CHANGE, question, _PATIENCE)
+        reply = ask(cluster, _any_target(cluster, rng), Kind.CHANGE, call, _PATIENCE)
         if type(reply.error) is not TimeoutError:
             self._asked[id] -= 1  # after a timeout the change may still be appended, so it stays counted
-        if reply.error is None and upon:
-            cluster.judge.check_follows(reply.future.index, upon)
+        if reply.error is None and expected_index:
+            cluster.checker.check_follows(reply.future.index, expected_index)
         return reply
 
 
@@ -267,8 +267,8 @@ class Transfers(Askers):
             ask(cluster, rng.choice(list(cluster.servers.values())), Kind.CAMPAIGN, _campaign, _PATIENCE)
             return
         target = rng.choice([None, *cluster.servers])
-        question: Question = lambda raft: raft.leadership_transfer(target)  # noqa: E731
-        ask(cluster, server, Kind.TRANSFER, question, _PATIENCE, target)
+        call: Question = lambda raft: raft.leadership_transfer(target)  # noqa: E731
+        ask(cluster, server, Kind.TRANSFER, call, _PATIENCE, target)
 
 
 def _campaign(raft: Raft) -> Any:
@@ -317,29 +317,26 @@ class AskAtThaw(ThawAtCommit):
 
     name = "ask at thaw"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, old = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, old = script.cluster, _next_leader(script)
         raft = old.raft
         if old.is_frozen or raft is None or not leads(old):
             return
         term = raft.term
-        self._spawn(
-            cluster, old, [(Kind.VERIFY, _verify)]
-        )  # the responses in flight confirm this request only, not later ones
-        plot.pause(rng.choice([0.0, 0.001, 0.002]))
+        # The responses in flight during the freeze confirm this request only, not later ones.
+        self._spawn(cluster, old, [(Kind.VERIFY, _verify)])
+        script.pause(rng.choice([0.0, 0.001, 0.002]))
         cluster.freeze(old)
         others = _others(cluster, old)
-        plot.wait(lambda: any([self._has_begun(one, term, False) for one in others]), 10.0)
+        script.wait(lambda: any([self._has_begun(one, term, False) for one in others]), 10.0)
         self._spawn(cluster, old, self.questions(cluster, old, rng))
-        plot.pause(0.001)
+        script.pause(0.001)
         cluster.thaw(old)
-        plot.pause(rng.choice([0.05, 0.5]))
+        script.pause(rng.choice([0.05, 0.5]))
 
     def _spawn(self, cluster: SimCluster, old: SimServer, questions: list[tuple[Kind, Question]]) -> None:
-        for kind, question in questions:
-            cluster.askers.append(
-                cluster.scheduler.spawn(self.name, partial(_ask, cluster, old, kind, question))
-            )
+        for kind, call in questions:
+            cluster.askers.append(cluster.scheduler.spawn(self.name, partial(_ask, cluster, old, kind, call)))
 
     def questions(
         self, cluster: SimCluster, old: SimServer, rng: random.Random
@@ -356,7 +353,7 @@ class ChangeAtThaw(AskAtThaw):
     def questions(
         self, cluster: SimCluster, old: SimServer, rng: random.Random
     ) -> list[tuple[Kind, Question]]:
-        members = cluster.judge.members
+        members = cluster.checker.members
         others = [server for server in members.servers if server.id != old.id]
         if not others:
             return super().questions(cluster, old, rng)
@@ -365,27 +362,27 @@ class ChangeAtThaw(AskAtThaw):
         change: Question = lambda raft: raft.add_voter(id, address, timeout=seconds)  # noqa: E731
         if other.suffrage is Suffrage.VOTER and len(members.voters) > 3:
             change = lambda raft: raft.demote_voter(id, timeout=seconds, force=True)  # noqa: E731
-        says_where: Question = lambda raft: raft.add_nonvoter(moved.id, moved.address, timeout=seconds)  # noqa: E731
-        return [(Kind.CHANGE, says_where), (Kind.CHANGE, change), (Kind.VERIFY, _verify), (Kind.READ, _read)]
+        set_address: Question = lambda raft: raft.add_nonvoter(moved.id, moved.address, timeout=seconds)  # noqa: E731
+        return [(Kind.CHANGE, set_address), (Kind.CHANGE, change), (Kind.VERIFY, _verify), (Kind.READ, _read)]
 
 
-def _ask(cluster: SimCluster, server: SimServer, kind: Kind, question: Question) -> None:
-    ask(cluster, server, kind, question, _PATIENCE)
+def _ask(cluster: SimCluster, server: SimServer, kind: Kind, call: Question) -> None:
+    ask(cluster, server, kind, call, _PATIENCE)
 
 
 def _read(raft: Raft) -> Any:
     return raft.read_index(1.0)
 
 
-def _give_votes_back(plot: Plot) -> None:
+def _give_votes_back(script: Plot) -> None:
     """Try to promote every non-voting member back to voter."""
-    cluster = plot.cluster
+    cluster = script.cluster
     for server in list(cluster.servers.values()):
-        leader = _next_leader(plot)
-        member = cluster.judge.members.find(server.id)
-        if member is not None and not cluster.judge.members.is_voter(server.id):
-            CutWithChange._change(plot, leader, server)
-            plot.wait(lambda: cluster.judge.members.is_voter(server.id), 1.0)  # noqa: B023
+        leader = _next_leader(script)
+        member = cluster.checker.members.find(server.id)
+        if member is not None and not cluster.checker.members.is_voter(server.id):
+            CutWithChange._change(script, leader, server)
+            script.wait(lambda: cluster.checker.members.is_voter(server.id), 1.0)  # noqa: B023
 
 
 class CutWithNonvoters(CutWithChange):
@@ -393,27 +390,27 @@ class CutWithNonvoters(CutWithChange):
 
     name = "cut with nonvoters"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, leader = plot.cluster, _next_leader(plot)
-        members = cluster.judge.members
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _next_leader(script)
+        members = cluster.checker.members
         others = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
-        company = others[: len(others) // 2 + len(others) % 2]
-        for one in company:
-            if cluster.judge.members.is_voter(one.id):
-                self._change(plot, leader, one)
-                plot.wait(lambda: not cluster.judge.members.is_voter(one.id), 0.5)  # noqa: B023
-        if leads(leader) and members is not cluster.judge.members:
-            plot.cut_off(leader, *company)
-            plot.note("left with nonvoters", leader.id, [one.id for one in company])
-            plot.pause(cluster.config.leader_lease_timeout * rng.choice([0.5, 2.5]))
-            self._read(cluster, plot)
-            plot.pause(2 * cluster.config.leader_lease_timeout + 0.5)
-            plot.mend()
-        _give_votes_back(plot)
-        plot.pause(rng.choice([0.1, 0.5]))
+        nonvoters = others[: len(others) // 2 + len(others) % 2]
+        for one in nonvoters:
+            if cluster.checker.members.is_voter(one.id):
+                self._change(script, leader, one)
+                script.wait(lambda: not cluster.checker.members.is_voter(one.id), 0.5)  # noqa: B023
+        if leads(leader) and members is not cluster.checker.members:
+            script.cut_off(leader, *nonvoters)
+            script.note("left with nonvoters", leader.id, [one.id for one in nonvoters])
+            script.pause(cluster.config.leader_lease_timeout * rng.choice([0.5, 2.5]))
+            self._read(cluster, script)
+            script.pause(2 * cluster.config.leader_lease_timeout + 0.5)
+            script.mend()
+        _give_votes_back(script)
+        script.pause(rng.choice([0.1, 0.5]))
 
     @staticmethod
-    def _read(cluster: SimCluster, plot: Plot) -> None:
+    def _read(cluster: SimCluster, script: Plot) -> None:
         """Send a read to every server that considers itself the leader."""
         for server in cluster.servers.values():
             if leads(server):
@@ -426,18 +423,18 @@ class DemotesItself(CutWithChange):
 
     name = "demotes itself"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, leader = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _next_leader(script)
         others = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         if rng.random() < 0.6:
-            plot.cut_off(leader, *others[: len(others) // 2])
-        plot.note("demotes itself", leader.id)
-        self._change(plot, leader, leader)
-        plot.pause(rng.choice([0.05, 0.5]))
-        plot.mend()
-        plot.pause(rng.choice([0.2, 1.0]))
-        _give_votes_back(plot)
-        plot.pause(rng.choice([0.1, 0.5]))
+            script.cut_off(leader, *others[: len(others) // 2])
+        script.note("demotes itself", leader.id)
+        self._change(script, leader, leader)
+        script.pause(rng.choice([0.05, 0.5]))
+        script.mend()
+        script.pause(rng.choice([0.2, 1.0]))
+        _give_votes_back(script)
+        script.pause(rng.choice([0.1, 0.5]))
 
 
 MEMBER_TRAPS: tuple[type[CutWithChange], ...] = (CutWithNonvoters, DemotesItself)

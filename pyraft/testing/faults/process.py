@@ -94,8 +94,8 @@ class Stop(Crash):
         server = any_server(cluster, rng)
         delay, server.fsm_delay = server.fsm_delay, rng.choice([server.fsm_delay, 0.02, 0.2])
         cluster.scheduler.sleep(rng.random() * 0.3)  # let a backlog build up for the shutdown to abandon
-        can_end = not server.is_frozen and not cluster.scheduler.is_holding
-        if server.is_serving and can_end:
+        can_stop = not server.is_frozen and not cluster.scheduler.is_holding
+        if server.is_serving and can_stop:
             cluster.stop(server)
         if server.fsm_delay:  # zero means that the delay was cleared in the meantime
             server.fsm_delay = delay
@@ -182,11 +182,11 @@ class HeldAfterClockRead(Fault):
     name = "held after clock read"
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        chance, mean = rng.choice([0.001, 0.01, 0.05]), rng.choice([0.01, 0.1, 1.0, 3.0])
+        probability, mean = rng.choice([0.001, 0.01, 0.05]), rng.choice([0.01, 0.1, 1.0, 3.0])
         victims = [any_server(cluster, rng)] if rng.random() < 0.7 else list(cluster.servers.values())
 
         def draw() -> float:
-            return rng.expovariate(1.0) * mean if rng.random() < chance else 0.0
+            return rng.expovariate(1.0) * mean if rng.random() < probability else 0.0
 
         for server in victims:
             server.clock.held_after_read = draw

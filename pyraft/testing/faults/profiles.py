@@ -306,9 +306,9 @@ def draw_faults(rng: random.Random, profile: str | None = None) -> list[Fault]:
     drawn = [kind for kind in mix.kinds if rng.random() < mix.share] or [rng.choice(mix.kinds)]
     chosen = list(dict.fromkeys(drawn))
     if rng.random() < _STRAY:
-        stray = rng.choice(KINDS)
-        if stray not in chosen:
-            chosen.append(stray)
+        extra = rng.choice(KINDS)
+        if extra not in chosen:
+            chosen.append(extra)
     if any(kind in chosen for kind in _CHANGE_MEMBERS):
         chosen = [kind for kind in chosen if kind not in _LOSE_DISKS]
     return [_draw(rng, kind, mix) for kind in chosen]
@@ -358,13 +358,13 @@ def draw_late(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     """Draw each of the remaining faults independently, so that the other draws for a seed are unaffected."""
     every, lasting = rng.choice([0.5, 2.0]), rng.choice([2.0, 5.0])
     thaws, crashes = rng.random() < _LATE, rng.random() < _LATE
-    is_apart = _has(chosen, LostMajority, r.Restores, OtherClustersDisk, DifferingEntry)
+    has_standalone = _has(chosen, LostMajority, r.Restores, OtherClustersDisk, DifferingEntry)
     drawn: list[Fault] = []
-    if thaws and not is_apart and not _has(chosen, *_LOSE_DISKS):
+    if thaws and not has_standalone and not _has(chosen, *_LOSE_DISKS):
         drawn.append(m.ChangeAtThaw(every, lasting))
-    if crashes and not is_apart:
+    if crashes and not has_standalone:
         drawn.append(CrashBetweenSteps(every, lasting))
-    if rng.random() < _LATE / 2 and not is_apart:
+    if rng.random() < _LATE / 2 and not has_standalone:
         drawn.append(LateOrders(every, lasting))
     return drawn
 

@@ -50,23 +50,25 @@ def recover(cluster: SimCluster, cut_off_after: Sequence[float] = ()) -> SimServ
         for server in servers:
             cluster.crash(server)
         cluster.network.lose_all()
-        judge = cluster.judge
-        whole = [server for server in servers if judge.holds_its_past(server)]
-        if not whole:
+        checker = cluster.checker
+        intact = [server for server in servers if checker.holds_its_past(server)]
+        if not intact:
             return None
-        left = max(whole, key=lambda one: (judge.seen(one.id).logs[-1].term, len(judge.seen(one.id).logs)))
-        cluster.scheduler.note("recover", left.id)
-        judge.recovering(left, Configuration.of_voters({left.id: left.address}))
-        left.disk.conditions, left.disk.is_full = type(left.disk.conditions)(), False
+        survivor = max(
+            intact, key=lambda one: (checker.seen(one.id).logs[-1].term, len(checker.seen(one.id).logs))
+        )
+        cluster.scheduler.note("recover", survivor.id)
+        checker.recovering(survivor, Configuration.of_voters({survivor.id: survivor.address}))
+        survivor.disk.conditions, survivor.disk.is_full = type(survivor.disk.conditions)(), False
         for seconds in (*cut_off_after, None):
-            _recover_disk(cluster, left, seconds)
+            _recover_disk(cluster, survivor, seconds)
         for server in servers:
-            if server is not left:
+            if server is not survivor:
                 cluster.renew(server)
     finally:
         cluster.is_recovering = False
-    cluster.revive(left)
-    return left
+    cluster.revive(survivor)
+    return survivor
 
 
 def _recover_disk(cluster: SimCluster, server: SimServer, seconds: float | None) -> None:
@@ -109,11 +111,11 @@ def _same_fsm(cluster: SimCluster) -> FSM:
     own_apply = fsm.apply
 
     def apply(log: Log) -> Any:
-        refused, result = cluster.refusal(log.data), None
-        if refused is None or refused.has_applied:
+        rejection, result = cluster.refusal(log.data), None
+        if rejection is None or rejection.has_applied:
             result = own_apply(log)
-        if refused is not None:
-            raise refused
+        if rejection is not None:
+            raise rejection
         return result
 
     fsm.apply = apply  # type: ignore[method-assign]
@@ -121,20 +123,18 @@ def _same_fsm(cluster: SimCluster) -> FSM:
 
 
 class LostMajority(Fault):
-    """The quorum is lost permanently. An operator recovers the cluster from one survivor and re-adds the
-    rest.
-    """
+    """After a permanent quorum loss, an operator recovers one survivor and re-adds the other servers."""
 
     name = "lost majority"
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         cuts = [rng.expovariate(1.0) * 0.002 for _ in range(rng.choice([0, 0, 1, 2]))]
-        left = recover(cluster, cuts)
-        if left is None:
+        survivor = recover(cluster, cuts)
+        if survivor is None:
             return
-        cluster.judge.scout.reached("majority lost and recovered")
+        cluster.checker.scout.reached("majority lost and recovered")
         for server in list(cluster.servers.values()):
-            if server is not left:
+            if server is not survivor:
                 self._add(cluster, server)
 
     def _add(self, cluster: SimCluster, server: SimServer) -> None:

@@ -55,14 +55,14 @@ def restore(
     file = io.BytesIO()
     write_backup(meta, io.BytesIO(state), file)
 
-    def question(raft: Raft) -> object:
+    def call(raft: Raft) -> object:
         if unless():
             raise TransportError("restore skipped: the operator must repair the cluster first")
         if as_backup:
             return raft.restore(_SlowReader(cluster, file.getvalue(), read_takes), timeout=_PATIENCE)
         return raft.restore(meta, _SlowReader(cluster, state, read_takes), _PATIENCE)
 
-    reply = ask(cluster, server, Kind.RESTORE, question, _PATIENCE)  # type: ignore[arg-type]
+    reply = ask(cluster, server, Kind.RESTORE, call, _PATIENCE)  # type: ignore[arg-type]
     if isinstance(server.fsm, KvFsm) and not isinstance(reply.error, _CERTAIN) and state.endswith(b"}"):
         ended = reply.looked_at if reply.error is None else float("inf")
         cluster.restores.append(Restored(json.loads(state), reply.asked_at, ended))
@@ -77,8 +77,8 @@ def draw_state(cluster: SimCluster, server: SimServer, rng: random.Random, value
     """
     if isinstance(server.fsm, KvFsm):
         keys = [f"{letter}{number}" for letter in "kb" for number in range(3) if rng.random() < 0.5]
-        whole = json.dumps(dict.fromkeys(keys, value)).encode()
-        return whole if rng.random() < 0.8 else whole[:-1]  # truncated JSON, which the FSM cannot restore
+        data = json.dumps(dict.fromkeys(keys, value)).encode()
+        return data if rng.random() < 0.8 else data[:-1]  # truncated JSON, which the FSM cannot restore
     kept = [stored for other in cluster.servers.values() for stored in other.disk.snapshots]
     return rng.choice(kept).data if kept else None
 
@@ -122,6 +122,6 @@ class Restores(Askers):
             state,
             index,
             read_takes,
-            unless=lambda: not cluster.judge.may_lose_one(),
+            unless=lambda: not cluster.checker.may_lose_one(),
             as_backup=rng.random() < 0.5,
         )

@@ -29,12 +29,12 @@ class NeedlessSnapshot(Adversary):
 
     name = "needless snapshot"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        leader = _next_leader(plot)
-        peer = rng.choice(_others(plot.cluster, leader))
-        plot.note("sends a needless snapshot", leader.id, peer.id)
-        spawn_sender(plot.cluster, leader, peer, rng.choice([0.0, 0.05, 0.2]))
-        plot.pause(rng.choice([0.1, 0.5]))
+    def act(self, script: Plot, rng: random.Random) -> None:
+        leader = _next_leader(script)
+        peer = rng.choice(_others(script.cluster, leader))
+        script.note("sends a needless snapshot", leader.id, peer.id)
+        spawn_sender(script.cluster, leader, peer, rng.choice([0.0, 0.05, 0.2]))
+        script.pause(rng.choice([0.1, 0.5]))
 
 
 class ContradictingSnapshot(Adversary):
@@ -42,32 +42,32 @@ class ContradictingSnapshot(Adversary):
 
     name = "contradicting snapshot"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, peer = plot.cluster, _next_leader(plot)
-        term, many = _term(peer), rng.choice([2, 5, 10])
-        plot.cut_off(peer)
-        plot.wait(lambda: _uncommitted(peer) >= many, 1.0)
-        leader = plot.wait(lambda: _leader_after(_others(cluster, peer), term), 8.0)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, peer = script.cluster, _next_leader(script)
+        term, count = _term(peer), rng.choice([2, 5, 10])
+        script.cut_off(peer)
+        script.wait(lambda: _uncommitted(peer) >= count, 1.0)
+        leader = script.wait(lambda: _leader_after(_others(cluster, peer), term), 8.0)
         if leader is None:
             return
         sender, raft = f"-repl-{peer.id}", leader.raft
-        plot.hold(lambda task: task.group is leader.group and sender in task.name)
-        plot.wait(lambda: raft is not None and _term_at(leader, raft.applied_index) > term, 1.0)
-        members = cluster.judge.members
+        script.hold(lambda task: task.group is leader.group and sender in task.name)
+        script.wait(lambda: raft is not None and _term_at(leader, raft.applied_index) > term, 1.0)
+        members = cluster.checker.members
         if rng.random() < 0.4:  # make the snapshot carry a different configuration as well
-            CutWithChange._change(plot, leader, peer)
-            plot.wait(lambda: cluster.judge.members is not members, 0.5)
-            plot.pause(0.01)
+            CutWithChange._change(script, leader, peer)
+            script.wait(lambda: cluster.checker.members is not members, 0.5)
+            script.pause(0.01)
         if raft is not None and leader.is_serving:
-            plot.note("sends a snapshot that contradicts", leader.id, peer.id)
-            sent = spawn_sender(plot.cluster, leader, peer)
-            plot.wait(lambda: sent.is_due, 1.0, look_every=1e-5)
-        plot.mend()
-        plot.pause(0.05)
-        plot.release()
-        plot.pause(rng.choice([0.1, 0.5]))
-        if members is not cluster.judge.members:
-            _give_votes_back(plot)
+            script.note("sends a snapshot that contradicts", leader.id, peer.id)
+            sent = spawn_sender(script.cluster, leader, peer)
+            script.wait(lambda: sent.is_due, 1.0, look_every=1e-5)
+        script.mend()
+        script.pause(0.05)
+        script.release()
+        script.pause(rng.choice([0.1, 0.5]))
+        if members is not cluster.checker.members:
+            _give_votes_back(script)
 
 
 class SnapshotInTheMiddle(Adversary):
@@ -75,30 +75,32 @@ class SnapshotInTheMiddle(Adversary):
 
     name = "snapshot in the middle"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, leader = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _next_leader(script)
         peer, raft = rng.choice(_others(cluster, leader)), leader.raft
         for one in _others(cluster, leader, peer):
             cluster.slow_disk(one, rng.choice([0.01, 0.05]))
-        answers, sender = f"net-{leader.address}-stream-{peer.address}", f"-repl-{peer.id}"
-        plot.hold(lambda task: task.group is leader.group and task.name == answers)
-        came = raft is not None and plot.wait(lambda: self._is_between(leader, peer), 1.0, look_every=1e-4)
-        if raft is None or not came:
+        response_task, sender = f"net-{leader.address}-stream-{peer.address}", f"-repl-{peer.id}"
+        script.hold(lambda task: task.group is leader.group and task.name == response_task)
+        in_time = raft is not None and script.wait(
+            lambda: self._is_between(leader, peer), 1.0, look_every=1e-4
+        )
+        if raft is None or not in_time:
             self.repair(cluster)
-            plot.release()
+            script.release()
             return
         # Until the snapshot has been taken, the leader commits nothing and sends no entries to the peer.
-        plot.hold(
+        script.hold(
             lambda task: task.group is leader.group and (task.name.startswith("net-") or sender in task.name)
         )
-        plot.note("takes a snapshot in the middle", leader.id, peer.id)
-        taken = spawn_sender(plot.cluster, leader, peer)
-        plot.wait(lambda: taken.is_due, 0.5, look_every=1e-4)
-        plot.hold(lambda task: task.group is leader.group and sender in task.name)
-        plot.pause(0.1)
+        script.note("takes a snapshot in the middle", leader.id, peer.id)
+        taken = spawn_sender(script.cluster, leader, peer)
+        script.wait(lambda: taken.is_due, 0.5, look_every=1e-4)
+        script.hold(lambda task: task.group is leader.group and sender in task.name)
+        script.pause(0.1)
         self.repair(cluster)
-        plot.release()
-        plot.pause(rng.choice([0.1, 0.5]))
+        script.release()
+        script.pause(rng.choice([0.1, 0.5]))
 
     @staticmethod
     def _is_between(leader: SimServer, peer: SimServer) -> bool:

@@ -55,9 +55,9 @@ class Plot:
         until = None if seconds is None else scheduler.time + seconds
         scheduler.sleep(look_every)  # always sleep, so that a loop around this call cannot stall virtual time
         self._check()
-        came = scheduler.wait_until(lambda: self.over or condition(), until)
+        in_time = scheduler.wait_until(lambda: self.over or condition(), until)
         self._check()
-        return condition() or None if came else None
+        return condition() or None if in_time else None
 
     def pause(self, seconds: float) -> None:
         """Sleep for ``seconds`` of virtual time."""
@@ -85,21 +85,17 @@ class Plot:
         cluster.network.cut(self._owner, links)
 
     def cut(self, links: Iterable[tuple[str, str]]) -> None:
-        """Drop all messages on ``links``, given as (source, destination), replacing this fault's previous
-        cut.
-        """
+        """Drop all messages on the (source, destination) ``links``, replacing this fault's previous cut."""
         self._check()
         self.cluster.network.cut(self._owner, links)
 
-    def let_win(self, favourite: SimServer, voters: Iterable[SimServer]) -> None:
-        """Cut all links except those between ``favorite`` and ``voters``, so that only it can win an
-        election.
-        """
+    def let_win(self, favorite: SimServer, voters: Iterable[SimServer]) -> None:
+        """Keep only the links between ``favorite`` and ``voters``, so that no other server can win."""
         self._check()
         voters = list(voters)
         servers = self.cluster.servers.values()
-        kept = {*links_between(self.cluster, [favourite], voters)}
-        kept.update(links_between(self.cluster, voters, [favourite]))
+        kept = {*links_between(self.cluster, [favorite], voters)}
+        kept.update(links_between(self.cluster, voters, [favorite]))
         links = links_between(self.cluster, servers, servers)
         self.cluster.network.cut(self._owner, [link for link in links if link not in kept])
 
@@ -134,8 +130,8 @@ class Adversary(Fault):
         self._plot = Plot(cluster, self)
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._plot = plot = Plot(cluster, self)
-        cluster.scheduler.spawn(f"fault-{self.name}-armed", partial(self._run, plot, rng))
+        self._plot = script = Plot(cluster, self)
+        cluster.scheduler.spawn(f"fault-{self.name}-armed", partial(self._run, script, rng))
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         self._plot.over = True
@@ -144,24 +140,22 @@ class Adversary(Fault):
         self.repair(cluster)
         cluster.revive_all()
 
-    def _run(self, plot: Plot, rng: random.Random) -> None:
+    def _run(self, script: Plot, rng: random.Random) -> None:
         try:
             while True:
-                plot.pause(0.0)
-                self.act(plot, rng)
+                script.pause(0.0)
+                self.act(script, rng)
         except Relented:
             pass
         except Violation as violation:
-            plot.cluster.scheduler.fail(violation)
+            script.cluster.scheduler.fail(violation)
 
     @abstractmethod
-    def act(self, plot: Plot, rng: random.Random) -> None:
+    def act(self, script: Plot, rng: random.Random) -> None:
         """Run one round of the fault. Called repeatedly on the fault's own thread until it is healed."""
 
     def repair(self, cluster: SimCluster) -> None:
-        """Undo any remaining effects. Cut links, suspended threads and crashed servers are handled by
-        ``relent``.
-        """
+        """Undo any effects other than cut links, suspended threads and crashed servers."""
 
 
 def _leader_after(servers: Iterable[SimServer], term: int) -> SimServer | None:
@@ -212,9 +206,9 @@ def _holds_alone(first: SimServer, rest: list[SimServer]) -> bool:
     return _has_uncommitted(first) and all(one.disk.last_index < first.disk.last_index for one in rest)
 
 
-def _next_leader(plot: Plot) -> SimServer:
+def _next_leader(script: Plot) -> SimServer:
     """Wait until the cluster has a leader and return it."""
-    leader = plot.wait(plot.cluster.current_leader)
+    leader = script.wait(script.cluster.current_leader)
     if leader is None:
         raise Relented
     return leader

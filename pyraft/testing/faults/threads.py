@@ -30,25 +30,23 @@ if TYPE_CHECKING:
 
 
 class OldStreamReplies(OldSessionReplies):
-    """A thread that is processing a follower's response is suspended until the leader has opened a new
-    pipeline.
-    """
+    """A thread that is processing a response is suspended until the leader has opened a new pipeline."""
 
     name = "old stream replies"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, leader = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _next_leader(script)
         peer = rng.choice(_others(cluster, leader))
-        held = self._catch_answer(plot, rng, leader, peer)
+        held = self._catch_answer(script, rng, leader, peer)
         if held is None:
             return
-        plot.note("holds", held.name)
-        plot.hold(lambda task: task is held)
+        script.note("holds", held.name)
+        script.hold(lambda task: task is held)
         # Long enough for the leader to abandon the pipeline.
-        plot.pause(2.2 * cluster.config.election_timeout)
-        plot.wait(lambda: self._waits_for_answers(leader, peer), 0.5)
-        plot.release()
-        plot.pause(rng.choice([0.0, 0.1, 0.5]))
+        script.pause(2.2 * cluster.config.election_timeout)
+        script.wait(lambda: self._waits_for_answers(leader, peer), 0.5)
+        script.release()
+        script.pause(rng.choice([0.0, 0.1, 0.5]))
 
     @staticmethod
     def _waits_for_answers(leader: SimServer, peer: SimServer) -> bool:
@@ -61,35 +59,35 @@ class HeldReplicator(Adversary):
 
     name = "held replicator"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, old = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, old = script.cluster, _next_leader(script)
         term = _term(old)
-        held = self._catch_sender(plot, rng, old)
+        held = self._catch_sender(script, rng, old)
         if held is None:
             return
-        plot.note("holds", held.name)
-        plot.hold(lambda task: task is held)
+        script.note("holds", held.name)
+        script.hold(lambda task: task is held)
         end = old.disk.last_index
-        plot.cut_off(old)
-        plot.wait(lambda: _leader_after(_others(cluster, old), term), 6.0)
-        plot.mend()
-        plot.wait(lambda: _last_term(old) > term and old.disk.last_index > end, 2.0)
-        plot.pause(rng.choice([0.0, 0.02]))
-        plot.release()
-        plot.pause(rng.choice([0.05, 0.5]))
+        script.cut_off(old)
+        script.wait(lambda: _leader_after(_others(cluster, old), term), 6.0)
+        script.mend()
+        script.wait(lambda: _last_term(old) > term and old.disk.last_index > end, 2.0)
+        script.pause(rng.choice([0.0, 0.02]))
+        script.release()
+        script.pause(rng.choice([0.05, 0.5]))
 
-    def _catch_sender(self, plot: Plot, rng: random.Random, leader: SimServer) -> SimTask | None:
+    def _catch_sender(self, script: Plot, rng: random.Random, leader: SimServer) -> SimTask | None:
         """Return one of the leader's replicator threads that is about to send entries, or None."""
-        scheduler, group = plot.cluster.scheduler, leader.group
+        scheduler, group = script.cluster.scheduler, leader.group
 
         def find() -> SimTask | None:
             tasks = scheduler.tasks(group)
             return next((task for task in tasks if "-repl-" in task.name and task.slot >= 0), None)
 
         for _ in range(20):
-            if not plot.wait(find, 0.5, look_every=1e-5):
+            if not script.wait(find, 0.5, look_every=1e-5):
                 return None
-            plot.wait(lambda: None, rng.random() * 2e-5, look_every=5e-6)
+            script.wait(lambda: None, rng.random() * 2e-5, look_every=5e-6)
             found = find()
             if found is not None and leads(leader) and (rng.random() < 0.2 or _has_news(leader, found)):
                 return found
@@ -113,28 +111,28 @@ class StopBeforeCommands(Adversary):
 
     name = "stop before commands"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, server = plot.cluster, _next_leader(plot)
-        plot.pause(rng.expovariate(1.0) * 0.3)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, server = script.cluster, _next_leader(script)
+        script.pause(rng.expovariate(1.0) * 0.3)
         raft, group = server.raft, server.group
         if raft is None or not server.is_serving or server.fsm_delay or cluster.scheduler.is_holding:
             return
-        plot.note("stops before commands", server.id)
-        plot.hold(lambda task: task.group is group and task.name.endswith("-main"))
-        cluster.scheduler.spawn("fault-release", partial(self._release, plot, server))
+        script.note("stops before commands", server.id)
+        script.hold(lambda task: task.group is group and task.name.endswith("-main"))
+        cluster.scheduler.spawn("fault-release", partial(self._release, script, server))
         cluster.stop(server)
-        plot.pause(rng.choice([0.1, 0.5]))
-        plot.revive(server)
-        plot.pause(rng.choice([0.1, 1.0]))
+        script.pause(rng.choice([0.1, 0.5]))
+        script.revive(server)
+        script.pause(rng.choice([0.1, 1.0]))
 
-    def _release(self, plot: Plot, server: SimServer) -> None:
+    def _release(self, script: Plot, server: SimServer) -> None:
         """Resume the main thread once proposals are queued, or after a timeout."""
         raft = server.raft
         with suppress(Relented):
-            plot.pause(0.002)
-            plot.wait(lambda: raft is None or len(raft._proposals) > 0, 0.5)
-            plot.pause(0.001)
-        plot.cluster.scheduler.unhold(self)
+            script.pause(0.002)
+            script.wait(lambda: raft is None or len(raft._proposals) > 0, 0.5)
+            script.pause(0.001)
+        script.cluster.scheduler.unhold(self)
 
 
 class StopWithBacklog(Adversary):
@@ -142,22 +140,22 @@ class StopWithBacklog(Adversary):
 
     name = "stop with backlog"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, server = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, server = script.cluster, _next_leader(script)
         raft = server.raft
         if raft is None or server.fsm_delay:
             return
         server.fsm_delay = rng.choice([0.005, 0.02, 0.1])
         backlog = rng.choice([1, 2, 5])
-        plot.wait(lambda: raft.commit_index >= raft.applied_index + backlog, 1.0)
-        plot.pause(rng.random() * 0.02)
+        script.wait(lambda: raft.commit_index >= raft.applied_index + backlog, 1.0)
+        script.pause(rng.random() * 0.02)
         if server.is_serving and not server.is_frozen and not cluster.scheduler.is_holding:
-            plot.note("stops with a backlog", server.id, raft.commit_index - raft.applied_index)
+            script.note("stops with a backlog", server.id, raft.commit_index - raft.applied_index)
             cluster.stop(server)
         server.fsm_delay = 0.0
-        plot.pause(rng.choice([0.1, 0.5]))
-        plot.revive(server)
-        plot.pause(rng.choice([0.1, 1.0]))
+        script.pause(rng.choice([0.1, 0.5]))
+        script.revive(server)
+        script.pause(rng.choice([0.1, 1.0]))
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():
@@ -172,42 +170,42 @@ class CutWithChange(Adversary):
 
     name = "cut with a change"
 
-    def act(self, plot: Plot, rng: random.Random) -> None:
-        cluster, leader = plot.cluster, _next_leader(plot)
+    def act(self, script: Plot, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _next_leader(script)
         raft, term = leader.raft, _term(leader)
         others = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         if raft is None or len(others) < 2:
             return
-        friends = others[: (len(others) - 1) // 2]  # still a minority together with the leader
+        allies = others[: (len(others) - 1) // 2]  # still a minority together with the leader
         # Do not demote a voter on the other side: that side could not elect a leader, and this leader could
         # commit without it.
-        first = friends[0] if friends else others[-1]
-        if rng.random() < 0.7 and (friends or not cluster.judge.members.is_voter(first.id)):
-            self._change(plot, leader, first)
-            plot.wait(lambda: raft.commit_index == raft.last_index, 0.3)
-        plot.pause(rng.choice([0.0, 0.0, 0.2]))
-        plot.cut_off(leader, *friends)
-        self._change(plot, leader, others[-2])
+        first = allies[0] if allies else others[-1]
+        if rng.random() < 0.7 and (allies or not cluster.checker.members.is_voter(first.id)):
+            self._change(script, leader, first)
+            script.wait(lambda: raft.commit_index == raft.last_index, 0.3)
+        script.pause(rng.choice([0.0, 0.0, 0.2]))
+        script.cut_off(leader, *allies)
+        self._change(script, leader, others[-2])
         if rng.random() < 0.5:
-            self._change(plot, leader, first)  # queued behind the previous change, which never commits
-        found = plot.wait(lambda: _leader_after(others[len(friends) :], term), 8.0)
+            self._change(script, leader, first)  # queued behind the previous change, which never commits
+        found = script.wait(lambda: _leader_after(others[len(allies) :], term), 8.0)
         if found is not None and rng.random() < 0.4:
-            self._change(plot, found, leader)  # before the new leader has committed an entry
-        plot.pause(rng.choice([0.02, 0.3]))
+            self._change(script, found, leader)  # before the new leader has committed an entry
+        script.pause(rng.choice([0.02, 0.3]))
         if rng.random() < 0.4:  # a restart makes them reload the configuration from disk
-            for one in (leader, *friends):
-                plot.crash(one)
-            plot.revive(leader, *friends)
-        plot.mend()
-        plot.wait(lambda: _last_term(leader) > term, 2.0)
+            for one in (leader, *allies):
+                script.crash(one)
+            script.revive(leader, *allies)
+        script.mend()
+        script.wait(lambda: _last_term(leader) > term, 2.0)
         if rng.random() < 0.5:
-            plot.let_win(leader, cluster.servers.values())
-            plot.pause(1.0)
-            plot.mend()
-        plot.pause(rng.choice([0.1, 0.5]))
+            script.let_win(leader, cluster.servers.values())
+            script.pause(1.0)
+            script.mend()
+        script.pause(rng.choice([0.1, 0.5]))
 
     @staticmethod
-    def _change(plot: Plot, leader: SimServer, other: SimServer) -> None:
+    def _change(script: Plot, leader: SimServer, other: SimServer) -> None:
         """Ask the leader to demote ``other`` if it is a voter, and to promote it otherwise."""
         raft = leader.raft
         if raft is None or not leader.is_serving:
@@ -220,10 +218,10 @@ class CutWithChange(Adversary):
                 else:
                     raft.add_voter(other.id, other.address, timeout=2.0).result(3.0)
 
-        plot.note("asks for a change", leader.id, other.id)
-        cluster = plot.cluster
+        script.note("asks for a change", leader.id, other.id)
+        cluster = script.cluster
         cluster.askers.append(cluster.scheduler.spawn(f"user-{leader.id}-changes", ask, leader.group))
-        plot.pause(0.02)
+        script.pause(0.02)
 
 
 TRAPS: tuple[type[Adversary], ...] = (

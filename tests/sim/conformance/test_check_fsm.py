@@ -421,42 +421,42 @@ class OfOneThread(Sums):
 
 
 BROKEN = {
-    StopsAtABadCommand: ("a_command_stops_no_server", "is_fatal"),
-    ExitsAtABadCommand: ("a_command_stops_no_server", "SystemExit"),
-    RaisesFromABatch: ("a_command_stops_no_server", r"apply_batch\(\) raised ValueError"),
-    ForgetsResultsOfABatch: ("a_command_stops_no_server", "1 commands and returned 0 results"),
-    DecodesInPlace: ("entries_are_left_as_they_are", "after command 0"),
-    LooksAtTheClock: ("equal_logs_give_equal_states", "another clock"),
-    LooksAtTheImportedClock: ("equal_logs_give_equal_states", "another clock"),
-    MeasuresAndKeeps: ("equal_logs_give_equal_states", "count"),
-    ThrowsDice: ("equal_logs_give_equal_states", "command"),
-    MakesNames: ("equal_logs_give_equal_states", "command 0"),
-    SharesItsState: ("equal_logs_give_equal_states", "command"),
-    AsksForTheYear: ("every_process_agrees", "another clock"),
-    UsesLocalTime: ("every_process_agrees", "time zone"),
-    TakesAnyOfASet: ("every_process_agrees", "PYTHONHASHSEED"),
-    SnapshotsASet: ("every_process_agrees", "it ends otherwise"),
-    RemembersItsProcess: ("every_process_agrees", "command 0"),
-    ReturnsItsState: ("an_answer_stays_as_it_is", "once all commands were applied"),
-    CountsBatches: ("batches_make_no_difference", "batches of 32"),
-    LastOneOfABatchWins: ("batches_make_no_difference", "batches of 32, command 0"),
-    CountsSnapshots: ("a_snapshot_disturbs_nothing", "after many snapshots"),
-    ClearsWhenReleased: ("a_snapshot_disturbs_nothing", "with a snapshot before each command"),
-    CapturesNothing: ("a_snapshot_is_of_the_moment_it_was_taken", "after 0 commands"),
-    CapturesTheOutside: ("a_snapshot_is_of_the_moment_it_was_taken", "indexes"),
-    ForgetsAField: ("restored_is_as_good_as_replayed", "after 3 commands, command 3"),
-    RestoresAnotherType: ("restored_is_as_good_as_replayed", "restored from a snapshot after 3"),
-    SeededOnce: ("restored_is_as_good_as_replayed", "after 3 commands, command 3"),
-    AddsToWhatIsThere: ("restore_replaces_everything", "one that applied every command"),
-    KeepsItsCache: ("restore_replaces_everything", "one that applied"),
-    IgnoresAnEmptySnapshot: ("restore_replaces_everything", "after 0 commands"),
-    Seeks: ("restored_is_as_good_as_replayed", "UnsupportedOperation"),
-    ReadsAPart: ("restore_reads_to_the_end", "restored a part"),
-    ReturnsADict: ("a_snapshot_is_bytes_or_written_to_its_sink", "neither bytes nor an FSMSnapshot"),
-    PersistsText: ("a_snapshot_is_bytes_or_written_to_its_sink", "takes bytes, not str"),
-    PersistsToAFile: ("a_snapshot_is_bytes_or_written_to_its_sink", "fileno"),
-    CancelsTheSink: ("a_snapshot_is_bytes_or_written_to_its_sink", "cancelled"),
-    OfOneThread: ("a_command_stops_no_server", "refused every command: .*created in a thread"),
+    StopsAtABadCommand: ("commands_are_not_fatal", "is_fatal"),
+    ExitsAtABadCommand: ("commands_are_not_fatal", "SystemExit"),
+    RaisesFromABatch: ("commands_are_not_fatal", r"apply_batch\(\) raised ValueError"),
+    ForgetsResultsOfABatch: ("commands_are_not_fatal", "1 commands and returned 0 results"),
+    DecodesInPlace: ("apply_does_not_modify_entries", "after command 0"),
+    LooksAtTheClock: ("apply_is_deterministic", "a different clock"),
+    LooksAtTheImportedClock: ("apply_is_deterministic", "a different clock"),
+    MeasuresAndKeeps: ("apply_is_deterministic", "count"),
+    ThrowsDice: ("apply_is_deterministic", "command"),
+    MakesNames: ("apply_is_deterministic", "command 0"),
+    SharesItsState: ("apply_is_deterministic", "command"),
+    AsksForTheYear: ("deterministic_across_processes", "a different clock"),
+    UsesLocalTime: ("deterministic_across_processes", "time zone"),
+    TakesAnyOfASet: ("deterministic_across_processes", "PYTHONHASHSEED"),
+    SnapshotsASet: ("deterministic_across_processes", "the final state differs"),
+    RemembersItsProcess: ("deterministic_across_processes", "command 0"),
+    ReturnsItsState: ("results_do_not_change", "after all commands were applied"),
+    CountsBatches: ("batching_is_equivalent", "batches of 32"),
+    LastOneOfABatchWins: ("batching_is_equivalent", "batches of 32, command 0"),
+    CountsSnapshots: ("snapshot_has_no_side_effects", "after many snapshots"),
+    ClearsWhenReleased: ("snapshot_has_no_side_effects", "with a snapshot before each command"),
+    CapturesNothing: ("snapshot_is_point_in_time", "after 0 commands"),
+    CapturesTheOutside: ("snapshot_is_point_in_time", "indexes"),
+    ForgetsAField: ("restore_matches_replay", "after 3 commands, command 3"),
+    RestoresAnotherType: ("restore_matches_replay", "restored from a snapshot after 3"),
+    SeededOnce: ("restore_matches_replay", "after 3 commands, command 3"),
+    AddsToWhatIsThere: ("restore_discards_previous_state", "an instance that applied every command"),
+    KeepsItsCache: ("restore_discards_previous_state", "an instance that applied"),
+    IgnoresAnEmptySnapshot: ("restore_discards_previous_state", "after 0 commands"),
+    Seeks: ("restore_matches_replay", "UnsupportedOperation"),
+    ReadsAPart: ("restore_handles_short_reads", "loaded a partial state"),
+    ReturnsADict: ("snapshot_is_serializable", "neither bytes nor an FSMSnapshot"),
+    PersistsText: ("snapshot_is_serializable", "takes bytes, not str"),
+    PersistsToAFile: ("snapshot_is_serializable", "fileno"),
+    CancelsTheSink: ("snapshot_is_serializable", "canceled"),
+    OfOneThread: ("commands_are_not_fatal", "every command was rejected; .*created in a thread"),
 }
 
 
@@ -471,25 +471,25 @@ def test_the_simulators_own_passes():
 
 
 @pytest.mark.parametrize(("kind", "finding"), BROKEN.items(), ids=[kind.__name__ for kind in BROKEN])
-def test_a_broken_state_machine_is_rejected_with_the_promise_it_breaks(kind, finding):
+def test_a_broken_state_machine_is_rejected_with_the_contract_it_breaks(kind, finding):
     SharesItsState.sums.clear()
-    promise, text = finding
-    with pytest.raises(AssertionError, match=f"breaks the promise {promise}: .*Promised: ") as rejected:
+    contract, text = finding
+    with pytest.raises(AssertionError, match=f"violates the contract {contract}: .*Contract: ") as rejected:
         check_fsm(kind, COMMANDS)
     assert type(rejected.value) is AssertionError
-    assert rejected.match(f"{promise}: .*{text}.* Promised: ")
+    assert rejected.match(f"{contract}: .*{text}.* Contract: ")
 
 
 def test_one_command_is_enough_to_be_checked():
     check_fsm(Sums, [b"1 x"])
-    with pytest.raises(AssertionError, match="equal_logs_give_equal_states"):
+    with pytest.raises(AssertionError, match="apply_is_deterministic"):
         check_fsm(LooksAtTheClock, [b"1 x"])
 
 
 def test_a_factory_without_a_name_is_checked_in_this_process_alone():
     check_fsm(lambda: Sums(), COMMANDS)
     check_fsm(lambda: TakesAnyOfASet(), COMMANDS)
-    with pytest.raises(AssertionError, match="restore_replaces_everything"):
+    with pytest.raises(AssertionError, match="restore_discards_previous_state"):
         check_fsm(lambda: AddsToWhatIsThere(), COMMANDS)
 
 
@@ -541,17 +541,17 @@ def test_a_program_that_checks_at_its_top_does_not_start_processes_for_ever(tmp_
     ("factory", "commands", "text"),
     [
         (Sums, [], "commands is empty"),
-        (Sums, b"1 x", "not a list of commands"),
-        (Sums, "1 x", "not a list of commands"),
-        (Sums, None, "not a list of commands"),
-        (Sums, ["1 x"], r"commands\[0\]='1 x' is not bytes"),
-        (Sums, [b"1 x", 7], r"commands\[1\]=7 is not bytes"),
-        (Sums(), [b"1 x"], "is a state machine: pass its class"),
+        (Sums, b"1 x", "must be a list of commands"),
+        (Sums, "1 x", "must be a list of commands"),
+        (Sums, None, "must be a list of commands"),
+        (Sums, ["1 x"], r"commands\[0\] must be bytes or a Log, got '1 x'"),
+        (Sums, [b"1 x", 7], r"commands\[1\] must be bytes or a Log, got 7"),
+        (Sums(), [b"1 x"], "must be a class or a function .* got the instance"),
         (7, [b"1 x"], "not callable"),
-        (int, [b"1 x"], "not an instance of a subclass of pyraft.FSM"),
-        (lambda: 1 / 0, [b"1 x"], "cannot be built: ZeroDivisionError"),
+        (int, [b"1 x"], "not an instance of pyraft.FSM"),
+        (lambda: 1 / 0, [b"1 x"], "raised ZeroDivisionError"),
         (lambda name: Sums(), [b"1 x"], "callable without arguments"),
-        (FSM, [b"1 x"], "cannot be built: TypeError.*abstract"),
+        (FSM, [b"1 x"], "raised TypeError.*abstract"),
         (lambda same=Sums(): same, [b"1 x"], "same object twice"),  # noqa: B008
     ],
 )
@@ -560,9 +560,9 @@ def test_arguments_that_could_find_nothing_are_refused(factory, commands, text):
         check_fsm(factory, commands)
 
 
-def test_every_promise_gives_a_reason():
-    for promise in checks.PROMISES:
-        assert len(promise.__doc__) > 150, promise.__name__
+def test_every_contract_gives_a_reason():
+    for contract in checks.CONTRACTS:
+        assert len(contract.__doc__) > 150, contract.__name__
 
 
 def test_values_are_described_by_what_they_hold():

@@ -10,7 +10,7 @@ import pytest
 from pyraft.errors import ConfigError, LogNotFoundError
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore, LMDBStore, LogStore
-from pyraft.testing.check_log_store import PROMISES, check_log_store
+from pyraft.testing.check_log_store import CONTRACTS, check_log_store
 
 
 class Durable(InmemStore):
@@ -401,48 +401,48 @@ def open_lmdb(path):
 
 
 BROKEN = {
-    NotEmptyWhenNew: "a_new_store_is_empty",
-    LosesExtensions: "every_field_comes_back",
-    LosesTheTimeOfAppending: "every_field_comes_back",
-    LosesTheTypeOfBarriers: "every_field_comes_back",
-    RaisesKeyErrorForMissing: "a_new_store_is_empty",
-    ReturnsNoneForMissing: "a_new_store_is_empty",
-    NamesAnotherMissingIndex: "a_new_store_is_empty",
-    SortsIndexesAsText: "indexes_sort_as_numbers",
-    KeepsTheOldEntry: "storing_replaces_entries_of_the_same_index",
-    LeavesTheLastOfARange: "a_missing_entry_is_log_not_found",
-    StumblesOverAnEmptyRange: "both_ends_of_a_range_are_deleted",
-    LeavesTheEndOfAReplacedSuffix: "a_replaced_suffix_leaves_nothing_behind",
-    ForgetsTheLimitOfBytes: "a_range_is_limited_by_index_and_bytes",
-    ReturnsNothingForALargeEntry: "a_range_is_limited_by_index_and_bytes",
-    EndsARangeTooEarly: "a_missing_entry_is_log_not_found",
-    StoresOnlyThousand: "large_batches_are_stored_whole",
-    StoresOneByOne: "a_refused_write_changes_nothing",
-    ReusesItsEntries: "an_entry_once_read_stays_as_it_is",
-    FillsGaps: "gaps_are_refused_or_kept",
-    SaysItIsMonotonic: "gaps_are_refused_or_kept",
-    RemembersTruncatedConfigurations: "configurations_are_found_without_a_scan",
-    PublishesTheEndFirst: "readers_meet_whole_entries",
-    ClosesOnlyOnce: "close_may_be_called_again",
-    TurnsEmptyValuesIntoNone: "values_come_back",
-    IgnoresTheCaseOfKeys: "values_come_back",
-    KeepsTheFirstValue: "values_come_back",
-    WritesNumbersTheOtherWayRound: "numbers_come_back",
-    ForgetsValuesWithTheLog: "log_and_values_do_not_mix",
-    ShowsItsBuffers: "every_field_comes_back",
-    ReturnsNumbersForTypes: "every_field_comes_back",
-    StoresTheTermBefore: "storing_replaces_entries_of_the_same_index",
-    KeepsTheFirstIndex: "both_ends_of_a_range_are_deleted",
-    LeavesTheFirstOfARange: "a_missing_entry_is_log_not_found",
-    RemembersWhatItRead: "a_replaced_suffix_leaves_nothing_behind",
-    TruncatesBeforeItStores: "a_refused_write_changes_nothing",
-    LosesTheLastWhenReopened: "every_field_comes_back",
-    MixesUpABatch: "every_field_comes_back",
-    StoresLater: "what_is_given_is_the_callers_again",
-    HandsOutItsOwnList: "what_is_given_is_the_callers_again",
-    ReturnsTexts: "values_come_back",
-    ReturnsBytearrays: "values_come_back",
-    ForgetsValuesWhenReopened: "values_come_back",
+    NotEmptyWhenNew: "new_store_is_empty",
+    LosesExtensions: "all_fields_round_trip",
+    LosesTheTimeOfAppending: "all_fields_round_trip",
+    LosesTheTypeOfBarriers: "all_fields_round_trip",
+    RaisesKeyErrorForMissing: "new_store_is_empty",
+    ReturnsNoneForMissing: "new_store_is_empty",
+    NamesAnotherMissingIndex: "new_store_is_empty",
+    SortsIndexesAsText: "indexes_sort_numerically",
+    KeepsTheOldEntry: "store_logs_overwrites_same_index",
+    LeavesTheLastOfARange: "missing_entry_raises_log_not_found",
+    StumblesOverAnEmptyRange: "delete_range_is_inclusive",
+    LeavesTheEndOfAReplacedSuffix: "replace_suffix_truncates_log",
+    ForgetsTheLimitOfBytes: "get_logs_respects_limits",
+    ReturnsNothingForALargeEntry: "get_logs_respects_limits",
+    EndsARangeTooEarly: "missing_entry_raises_log_not_found",
+    StoresOnlyThousand: "large_batches_round_trip",
+    StoresOneByOne: "rejected_write_has_no_effect",
+    ReusesItsEntries: "returned_entries_do_not_change",
+    FillsGaps: "gaps_are_rejected_or_preserved",
+    SaysItIsMonotonic: "gaps_are_rejected_or_preserved",
+    RemembersTruncatedConfigurations: "configuration_indexes_match_log",
+    PublishesTheEndFirst: "concurrent_reads_are_consistent",
+    ClosesOnlyOnce: "close_is_idempotent",
+    TurnsEmptyValuesIntoNone: "values_round_trip",
+    IgnoresTheCaseOfKeys: "values_round_trip",
+    KeepsTheFirstValue: "values_round_trip",
+    WritesNumbersTheOtherWayRound: "integers_round_trip",
+    ForgetsValuesWithTheLog: "log_and_values_are_independent",
+    ShowsItsBuffers: "all_fields_round_trip",
+    ReturnsNumbersForTypes: "all_fields_round_trip",
+    StoresTheTermBefore: "store_logs_overwrites_same_index",
+    KeepsTheFirstIndex: "delete_range_is_inclusive",
+    LeavesTheFirstOfARange: "missing_entry_raises_log_not_found",
+    RemembersWhatItRead: "replace_suffix_truncates_log",
+    TruncatesBeforeItStores: "rejected_write_has_no_effect",
+    LosesTheLastWhenReopened: "all_fields_round_trip",
+    MixesUpABatch: "all_fields_round_trip",
+    StoresLater: "lists_are_not_shared_with_caller",
+    HandsOutItsOwnList: "lists_are_not_shared_with_caller",
+    ReturnsTexts: "values_round_trip",
+    ReturnsBytearrays: "values_round_trip",
+    ForgetsValuesWhenReopened: "values_round_trip",
 }
 
 
@@ -494,10 +494,10 @@ def test_a_store_without_a_fault_passes(tmp_path):
     check_log_store(opener(Durable), tmp_path)
 
 
-@pytest.mark.parametrize(("kind", "promise"), BROKEN.items(), ids=[kind.__name__ for kind in BROKEN])
-def test_a_broken_store_is_rejected_with_the_promise_it_breaks(kind, promise, tmp_path):
+@pytest.mark.parametrize(("kind", "contract"), BROKEN.items(), ids=[kind.__name__ for kind in BROKEN])
+def test_a_broken_store_is_rejected_with_the_contract_it_breaks(kind, contract, tmp_path):
     durable = kind is not ClosesOnlyOnce
-    with pytest.raises(AssertionError, match=f"breaks the promise {promise}: .*Promised: ") as rejected:
+    with pytest.raises(AssertionError, match=f"violates the contract {contract}: .*Contract: ") as rejected:
         check_log_store(opener(kind), tmp_path, durable=durable)
     assert type(rejected.value) is AssertionError
 
@@ -510,7 +510,7 @@ def test_a_store_that_forgets_is_rejected_unless_it_says_so(tmp_path):
 
 
 def test_a_store_that_writes_only_when_it_is_closed_is_rejected(tmp_path):
-    with pytest.raises(AssertionError, match="breaks the promise what_was_stored_survives_a_kill"):
+    with pytest.raises(AssertionError, match="violates the contract what_was_stored_survives_a_kill"):
         check_log_store(WritesWhenClosed, tmp_path)
 
 
@@ -522,12 +522,12 @@ def test_lmdb_survives_a_kill(tmp_path):
     ("open_store", "directory", "text"),
     [
         (7, ".", "open_store=7 is not callable"),
-        (InmemStore(), ".", "is not callable: pass a function that opens"),
-        (lambda path: 7, ".", "opened 7, which is not an instance of a subclass of LogStore"),
-        (lambda path: 1 / 0, ".", "cannot open a store: ZeroDivisionError"),
-        (lambda: InmemStore(), ".", "cannot open a store: TypeError"),
-        (lambda path: InmemStore(), "missing", "missing' is no directory"),
-        (lambda path: InmemStore(), 7, "directory=7 is not a path"),
+        (InmemStore(), ".", "is not callable; pass a function that opens"),
+        (lambda path: 7, ".", "returned 7, which is not an instance of LogStore"),
+        (lambda path: 1 / 0, ".", "failed to open a store: ZeroDivisionError"),
+        (lambda: InmemStore(), ".", "failed to open a store: TypeError"),
+        (lambda path: InmemStore(), "missing", "missing' is not a directory"),
+        (lambda path: InmemStore(), 7, "directory must be the path of an empty directory, got 7"),
     ],
 )
 def test_arguments_that_could_find_nothing_are_refused(open_store, directory, text, tmp_path):
@@ -539,10 +539,10 @@ def test_arguments_that_could_find_nothing_are_refused(open_store, directory, te
 
 def test_a_directory_that_was_used_before_is_refused(tmp_path):
     check_log_store(lambda path: InmemStore(), tmp_path, durable=False)
-    with pytest.raises(ConfigError, match="a_new_store_is_empty.* is there already: give an empty directory"):
+    with pytest.raises(ConfigError, match="new_store_is_empty already exists in .*; pass an empty directory"):
         check_log_store(lambda path: InmemStore(), tmp_path, durable=False)
 
 
-def test_every_promise_gives_a_reason():
-    for promise in PROMISES:
-        assert len(promise.__doc__) > 80, promise.__name__
+def test_every_contract_gives_a_reason():
+    for contract in CONTRACTS:
+        assert len(contract.__doc__) > 80, contract.__name__

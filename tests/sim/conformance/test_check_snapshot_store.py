@@ -10,7 +10,7 @@ from pyraft.errors import RaftError
 from pyraft.snapshots import DiscardSnapshotStore, FileSnapshotStore, InmemSnapshotStore, SnapshotMeta
 from pyraft.snapshots.base import SnapshotSink, SnapshotStore
 from pyraft.testing import check_snapshot_store
-from pyraft.testing.check_snapshot_store import PROMISES
+from pyraft.testing.check_snapshot_store import CONTRACTS
 
 
 class Sink(SnapshotSink):
@@ -253,28 +253,28 @@ class TakesAnyVersion(Sound):
 
 
 BROKEN = {
-    NotEmptyWhenNew: "a_new_store_is_empty",
-    VisibleFromTheBeginning: "a_snapshot_appears_when_it_is_closed",
-    LosesTheNonvoters: "every_field_comes_back",
-    TakesItsOwnIndexForTheConfigurations: "every_field_comes_back",
-    SortsAsText: "the_newest_comes_first",
-    SortsByTimeOfClosing: "the_newest_comes_first",
-    SortsByIndexAlone: "the_newest_comes_first",
-    PutsTheOldOfOnePositionFirst: "of_one_position_the_later_comes_first",
-    ListsWhatItDropped: "every_listed_snapshot_can_be_opened",
-    KeepsWhatWasCancelled: "a_cancelled_snapshot_leaves_nothing",
-    ClosesAfterCancelAsIfNothingWere: "a_cancelled_snapshot_cannot_be_closed",
-    ClosesOnlyOnce: "close_may_be_called_again",
-    CancelsWhatIsClosed: "close_may_be_called_again",
-    GoesOnWriting: "a_closed_snapshot_takes_no_more",
-    CancelsTheOneBefore: "a_cancelled_snapshot_leaves_nothing",
-    NamesByPosition: "every_snapshot_has_a_name_of_its_own",
-    CutsLargeStates: "large_states_come_back",
-    TakesOnlyPartOfAPiece: "large_states_come_back",
-    SharesOneReader: "readers_do_not_disturb_each_other",
-    ReadsFromWhatIsKept: "a_reader_outlives_its_snapshot",
-    RaisesKeyErrorForMissing: "a_missing_snapshot_is_an_error",
-    TakesAnyVersion: "other_versions_are_refused",
+    NotEmptyWhenNew: "new_store_is_empty",
+    VisibleFromTheBeginning: "snapshot_is_listed_after_close",
+    LosesTheNonvoters: "all_fields_round_trip",
+    TakesItsOwnIndexForTheConfigurations: "all_fields_round_trip",
+    SortsAsText: "newest_is_listed_first",
+    SortsByTimeOfClosing: "newest_is_listed_first",
+    SortsByIndexAlone: "newest_is_listed_first",
+    PutsTheOldOfOnePositionFirst: "ties_are_listed_newest_first",
+    ListsWhatItDropped: "listed_snapshots_can_be_opened",
+    KeepsWhatWasCancelled: "canceled_snapshot_is_not_listed",
+    ClosesAfterCancelAsIfNothingWere: "canceled_snapshot_cannot_be_closed",
+    ClosesOnlyOnce: "close_is_idempotent",
+    CancelsWhatIsClosed: "close_is_idempotent",
+    GoesOnWriting: "write_after_close_raises",
+    CancelsTheOneBefore: "canceled_snapshot_is_not_listed",
+    NamesByPosition: "snapshot_ids_are_unique",
+    CutsLargeStates: "large_snapshots_round_trip",
+    TakesOnlyPartOfAPiece: "large_snapshots_round_trip",
+    SharesOneReader: "readers_are_independent",
+    ReadsFromWhatIsKept: "reader_survives_deletion",
+    RaisesKeyErrorForMissing: "missing_snapshot_raises",
+    TakesAnyVersion: "unknown_versions_are_rejected",
 }
 
 
@@ -297,9 +297,9 @@ def test_our_stores_pass(tmp_path, monkeypatch):
     check_snapshot_store(lambda path: InmemSnapshotStore(), tmp_path / "inmem", durable=False)
 
 
-@pytest.mark.parametrize(("kind", "promise"), BROKEN.items(), ids=[kind.__name__ for kind in BROKEN])
-def test_a_broken_store_is_rejected_with_the_promise_it_breaks(kind, promise, tmp_path):
-    with pytest.raises(AssertionError, match=f"breaks the promise {promise}: .*Promised: ") as rejected:
+@pytest.mark.parametrize(("kind", "contract"), BROKEN.items(), ids=[kind.__name__ for kind in BROKEN])
+def test_a_broken_store_is_rejected_with_the_contract_it_breaks(kind, contract, tmp_path):
+    with pytest.raises(AssertionError, match=f"violates the contract {contract}: .*Contract: ") as rejected:
         check_snapshot_store(opener(kind), tmp_path)
     assert type(rejected.value) is AssertionError
 
@@ -326,7 +326,7 @@ def test_a_store_that_brings_unfinished_ones_back_is_rejected(tmp_path):
             return self
 
     stores = {}
-    with pytest.raises(AssertionError, match="breaks the promise a_writer_that_dies_costs_nothing"):
+    with pytest.raises(AssertionError, match="violates the contract unfinished_snapshot_is_ignored"):
         check_snapshot_store(
             lambda path: (
                 stores[path].reopened() if path in stores else stores.setdefault(path, CompletesWhatDied())
@@ -336,15 +336,15 @@ def test_a_store_that_brings_unfinished_ones_back_is_rejected(tmp_path):
 
 
 def test_a_store_that_keeps_nothing_is_not_one(tmp_path):
-    with pytest.raises(AssertionError, match="breaks the promise a_snapshot_appears_when_it_is_closed"):
+    with pytest.raises(AssertionError, match="violates the contract snapshot_is_listed_after_close"):
         check_snapshot_store(lambda path: DiscardSnapshotStore(), tmp_path, durable=False)
 
 
-def test_every_promise_gives_a_reason():
-    for promise in PROMISES:
-        assert len(promise.__doc__) > 80, promise.__name__
+def test_every_contract_gives_a_reason():
+    for contract in CONTRACTS:
+        assert len(contract.__doc__) > 80, contract.__name__
 
 
-def test_every_promise_is_broken_by_a_store_above():
-    untested = {promise.__name__ for promise in PROMISES} - set(BROKEN.values())
-    assert untested == {"a_writer_that_dies_costs_nothing"}  # which has a test of its own
+def test_every_contract_is_broken_by_a_store_above():
+    untested = {contract.__name__ for contract in CONTRACTS} - set(BROKEN.values())
+    assert untested == {"unfinished_snapshot_is_ignored"}  # which has a test of its own

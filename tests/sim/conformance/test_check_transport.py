@@ -1,4 +1,4 @@
-"""The transports that come with pyraft keep every promise."""
+"""The transports that come with pyraft keep every contract."""
 
 import importlib
 import threading
@@ -41,13 +41,13 @@ def test_inmem_with_delays():
     check_transport(lambda: inmem_pair(0.001))
 
 
-@pytest.mark.parametrize("promise", checks.PROMISES, ids=lambda promise: promise.__name__)
-def test_grpc(promise, monkeypatch):
-    monkeypatch.setattr(checks, "PROMISES", (promise,))
+@pytest.mark.parametrize("contract", checks.CONTRACTS, ids=lambda contract: contract.__name__)
+def test_grpc(contract, monkeypatch):
+    monkeypatch.setattr(checks, "CONTRACTS", (contract,))
     check_transport(grpc_pair)
 
 
-# ── transports that break a promise are found, by name ──
+# ── transports that break a contract are found, by name ──
 
 
 class Broken(InmemTransport):
@@ -343,51 +343,51 @@ class LeavesAThread(Broken):
 
 
 BROKEN = {
-    StartsAThread: checks.making_one_starts_no_thread,
-    ForgetsExtensions: checks.every_message_arrives_as_it_was_sent,
-    ForgetsTheTransferFlag: checks.every_message_arrives_as_it_was_sent,
-    WeighsNothing: checks.size_bytes_weighs_the_entries,
-    OneCallAtATime: checks.a_waiting_request_delays_no_other,
-    IgnoresTheDeadline: checks.a_call_ends_at_its_deadline,
-    GivesUpAtOnce: checks.a_call_ends_at_its_deadline,
-    RaisesTimeoutError: checks.a_call_ends_at_its_deadline,
-    NeverSaysAbandoned: checks.a_caller_that_gave_up_can_be_told,
-    HidesTheReason: checks.an_error_answer_reaches_the_caller,
-    DoesNotSayWho: checks.nobody_there_is_an_error_that_names_the_peer,
-    SwapsReplies: checks.a_pipeline_keeps_the_order,
-    RepeatsReplies: checks.a_pipeline_keeps_the_order,
-    WaitsForEachReply: checks.a_pipeline_does_not_wait_for_answers,
-    SwallowsErrors: checks.an_error_answer_ends_a_pipeline,
-    ReportsErrorsTwice: checks.an_error_answer_ends_a_pipeline,
-    SendsAfterClose: checks.an_error_answer_ends_a_pipeline,
-    LeavesCallersWaiting: transport.close_wakes_callers,
-    ClosesOnlyOnce: transport.a_closed_transport_says_so,
-    CallsAfterClose: transport.a_closed_transport_says_so,
-    ForgetsForEver: transport.a_forgotten_peer_can_be_called_again,
-    LeavesAThread: transport.close_ends_every_thread,
-    SendsOtherBytes: transport_snapshots.a_snapshot_arrives_as_it_was_sent,
-    HidesWhyASnapshotWasRefused: transport_snapshots.a_snapshot_that_is_refused_says_why,
-    SaysASnapshotWasTaken: transport_snapshots.a_snapshot_may_be_answered_without_reading_it,
-    AsksNeverWhetherItIsOver: transport_snapshots.a_snapshot_that_is_over_ends_soon,
-    LosesExtensionsOnPipelines: checks.a_pipeline_carries_every_field,
-    LosesTheTimeOfAppending: checks.a_pipeline_carries_every_field,
-    TakesNoEntriesForAHeartbeat: checks.a_pipeline_carries_every_field,
-    CutsRequestsShort: checks.large_messages_pass,
-    RefusesLargeEntries: checks.large_messages_pass,
-    OvertakesOnAPipeline: checks.a_pipeline_keeps_the_order,
-    ForgetsWhoAsks: checks.every_message_arrives_as_it_was_sent,
-    GivesTheAnswerBefore: checks.everybody_gets_their_own_answer,
-    AnswersErrorsItself: checks.an_error_answer_reaches_the_caller,
-    ServesAfterClose: checks.nobody_there_is_an_error_that_names_the_peer,
+    StartsAThread: checks.constructor_starts_no_threads,
+    ForgetsExtensions: checks.messages_arrive_intact,
+    ForgetsTheTransferFlag: checks.messages_arrive_intact,
+    WeighsNothing: checks.size_bytes_includes_entries,
+    OneCallAtATime: checks.pending_requests_do_not_block_others,
+    IgnoresTheDeadline: checks.call_times_out,
+    GivesUpAtOnce: checks.call_times_out,
+    RaisesTimeoutError: checks.call_times_out,
+    NeverSaysAbandoned: checks.timed_out_call_is_marked_abandoned,
+    HidesTheReason: checks.error_response_reaches_caller,
+    DoesNotSayWho: checks.unreachable_peer_error_includes_address,
+    SwapsReplies: checks.pipeline_preserves_order,
+    RepeatsReplies: checks.pipeline_preserves_order,
+    WaitsForEachReply: checks.pipeline_send_does_not_block,
+    SwallowsErrors: checks.error_response_fails_pipeline,
+    ReportsErrorsTwice: checks.error_response_fails_pipeline,
+    SendsAfterClose: checks.error_response_fails_pipeline,
+    LeavesCallersWaiting: transport.close_fails_pending_calls,
+    ClosesOnlyOnce: transport.closed_transport_rejects_calls,
+    CallsAfterClose: transport.closed_transport_rejects_calls,
+    ForgetsForEver: transport.forgotten_peer_can_be_called_again,
+    LeavesAThread: transport.close_stops_all_threads,
+    SendsOtherBytes: transport_snapshots.snapshot_arrives_intact,
+    HidesWhyASnapshotWasRefused: transport_snapshots.snapshot_error_reaches_sender,
+    SaysASnapshotWasTaken: transport_snapshots.early_response_stops_snapshot,
+    AsksNeverWhetherItIsOver: transport_snapshots.snapshot_can_be_canceled,
+    LosesExtensionsOnPipelines: checks.pipeline_preserves_all_fields,
+    LosesTheTimeOfAppending: checks.pipeline_preserves_all_fields,
+    TakesNoEntriesForAHeartbeat: checks.pipeline_preserves_all_fields,
+    CutsRequestsShort: checks.large_messages_are_delivered,
+    RefusesLargeEntries: checks.large_messages_are_delivered,
+    OvertakesOnAPipeline: checks.pipeline_preserves_order,
+    ForgetsWhoAsks: checks.messages_arrive_intact,
+    GivesTheAnswerBefore: checks.concurrent_calls_get_their_own_responses,
+    AnswersErrorsItself: checks.error_response_reaches_caller,
+    ServesAfterClose: checks.unreachable_peer_error_includes_address,
 }
 
 
 @pytest.mark.parametrize("broken", BROKEN, ids=lambda kind: kind.__name__)
-def test_a_broken_transport_is_refused_with_the_promise_that_it_breaks(broken, monkeypatch):
-    promise = BROKEN[broken]
-    set_in_all(monkeypatch, "_PATIENCE", 0.5)
-    # What is broken may break earlier promises too: the question is whether this one notices.
-    monkeypatch.setattr(checks, "PROMISES", (promise,))
+def test_a_broken_transport_is_refused_with_the_contract_that_it_breaks(broken, monkeypatch):
+    contract = BROKEN[broken]
+    set_in_all(monkeypatch, "_EVENT_TIMEOUT", 0.5)
+    # What is broken may break earlier contracts too: the question is whether this one notices.
+    monkeypatch.setattr(checks, "CONTRACTS", (contract,))
 
     def pair():
         network = InmemNetwork()
@@ -395,21 +395,21 @@ def test_a_broken_transport_is_refused_with_the_promise_that_it_breaks(broken, m
 
     with pytest.raises(AssertionError) as refused:
         check_transport(pair)
-    assert f"broken promise: {promise.__doc__}" in refused.value.__notes__
+    assert f"violated contract: {contract.__doc__}" in refused.value.__notes__
 
 
-def test_every_promise_is_said_in_words():
-    assert all(promise.__doc__ for promise in checks.PROMISES)
-    assert len({promise.__doc__ for promise in checks.PROMISES}) == len(checks.PROMISES)
+def test_every_contract_is_said_in_words():
+    assert all(contract.__doc__ for contract in checks.CONTRACTS)
+    assert len({contract.__doc__ for contract in checks.CONTRACTS}) == len(checks.CONTRACTS)
 
 
 @pytest.mark.parametrize(
     ("make_pair", "text"),
     [
         (7, "make_pair=7 is not callable"),
-        (lambda: 1 / 0, "cannot make transports: ZeroDivisionError"),
-        (lambda: inmem_pair()[0], "is no pair of transports"),
-        (lambda: (1, 2), "is no pair of transports"),
+        (lambda: 1 / 0, "failed to create transports: ZeroDivisionError"),
+        (lambda: inmem_pair()[0], "is not a pair of transports"),
+        (lambda: (1, 2), "is not a pair of transports"),
         (lambda: inmem_pair()[:1] * 2, "the same transport twice"),
     ],
 )

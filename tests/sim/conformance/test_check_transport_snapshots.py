@@ -1,4 +1,4 @@
-"""Transports that break a promise about snapshots are found, by name."""
+"""Transports that break a contract about snapshots are found, by name."""
 
 import importlib
 import threading
@@ -143,19 +143,19 @@ class LeavesSnapshotsAlone(InmemTransport):
 
 
 BROKEN = {
-    ForgetsWhoWasThere: transport_snapshots.a_snapshot_arrives_as_it_was_sent,
-    TurnsABit: transport_snapshots.a_snapshot_arrives_as_it_was_sent,
-    TurnsEveryPieceAround: transport_snapshots.a_snapshot_arrives_as_it_was_sent,
-    AlwaysSucceeds: transport_snapshots.a_snapshot_may_be_answered_without_reading_it,
-    HidesTheReason: transport_snapshots.a_snapshot_that_is_refused_says_why,
-    AnswersWhenAllHasCome: transport_snapshots.a_snapshot_may_be_answered_without_reading_it,
-    FillsUpWhatIsShort: transport_snapshots.a_broken_source_is_no_snapshot,
-    TakesABreakForTheEnd: transport_snapshots.a_broken_source_is_no_snapshot,
-    KeepsItAllInMemory: transport_snapshots.a_peer_that_reads_nothing_holds_a_snapshot_back,
-    WaitsForEver: transport_snapshots.a_peer_that_reads_nothing_holds_a_snapshot_back,
-    OneThingAtATime: transport_snapshots.a_snapshot_delays_no_other,
-    NeverAsksWhetherItIsOver: transport_snapshots.a_snapshot_that_is_over_ends_soon,
-    LeavesSnapshotsAlone: transport_snapshots.close_ends_snapshots,
+    ForgetsWhoWasThere: transport_snapshots.snapshot_arrives_intact,
+    TurnsABit: transport_snapshots.snapshot_arrives_intact,
+    TurnsEveryPieceAround: transport_snapshots.snapshot_arrives_intact,
+    AlwaysSucceeds: transport_snapshots.early_response_stops_snapshot,
+    HidesTheReason: transport_snapshots.snapshot_error_reaches_sender,
+    AnswersWhenAllHasCome: transport_snapshots.early_response_stops_snapshot,
+    FillsUpWhatIsShort: transport_snapshots.source_failure_aborts_snapshot,
+    TakesABreakForTheEnd: transport_snapshots.source_failure_aborts_snapshot,
+    KeepsItAllInMemory: transport_snapshots.snapshot_applies_backpressure,
+    WaitsForEver: transport_snapshots.snapshot_applies_backpressure,
+    OneThingAtATime: transport_snapshots.snapshot_does_not_block_other_requests,
+    NeverAsksWhetherItIsOver: transport_snapshots.snapshot_can_be_canceled,
+    LeavesSnapshotsAlone: transport_snapshots.receiver_close_aborts_snapshots,
 }
 
 
@@ -176,13 +176,13 @@ def pair():
 
 
 @pytest.mark.parametrize("broken", BROKEN, ids=lambda kind: kind.__name__)
-def test_a_broken_transport_is_refused_with_the_promise_that_it_breaks(broken, monkeypatch, pair):
-    promise = BROKEN[broken]
-    set_in_all(monkeypatch, "_PATIENCE", 0.5)
-    monkeypatch.setattr(checks, "PROMISES", (promise,))
+def test_a_broken_transport_is_refused_with_the_contract_that_it_breaks(broken, monkeypatch, pair):
+    contract = BROKEN[broken]
+    set_in_all(monkeypatch, "_EVENT_TIMEOUT", 0.5)
+    monkeypatch.setattr(checks, "CONTRACTS", (contract,))
     with pytest.raises(AssertionError) as refused:
         check_transport(lambda: pair(broken))
-    assert f"broken promise: {promise.__doc__}" in refused.value.__notes__
+    assert f"violated contract: {contract.__doc__}" in refused.value.__notes__
 
 
 def test_a_transport_that_goes_on_for_ever_does_not_after_the_check(monkeypatch, pair):
@@ -195,8 +195,8 @@ def test_a_transport_that_goes_on_for_ever_does_not_after_the_check(monkeypatch,
             finally:
                 ended.set()
 
-    set_in_all(monkeypatch, "_PATIENCE", 0.5)
-    monkeypatch.setattr(checks, "PROMISES", (transport_snapshots.close_ends_snapshots,))
+    set_in_all(monkeypatch, "_EVENT_TIMEOUT", 0.5)
+    monkeypatch.setattr(checks, "CONTRACTS", (transport_snapshots.receiver_close_aborts_snapshots,))
     with pytest.raises(AssertionError):
         check_transport(lambda: pair(EndlessUnlessStopped))
     assert ended.wait(20)
@@ -206,13 +206,13 @@ def test_a_transport_of_a_time_before_snapshots_is_as_good_as_ever(monkeypatch, 
     class Older(InmemTransport):
         install_snapshot = Transport.install_snapshot
 
-    monkeypatch.setattr(checks, "PROMISES", transport_snapshots.SNAPSHOT_PROMISES)
+    monkeypatch.setattr(checks, "CONTRACTS", transport_snapshots.SNAPSHOT_CONTRACTS)
     check_transport(lambda: pair(Older))
     with pytest.raises(UnsupportedProtocolError, match="Older cannot send snapshots"):
         pair(Older)[0].install_snapshot(None, None, None, 1.0, lambda: False)
 
 
-def test_every_promise_about_snapshots_is_seen_to_be_broken():
-    assert set(BROKEN.values()) | {transport_snapshots.closing_the_sender_ends_snapshots} == set(
-        transport_snapshots.SNAPSHOT_PROMISES
+def test_every_contract_about_snapshots_is_seen_to_be_broken():
+    assert set(BROKEN.values()) | {transport_snapshots.sender_close_aborts_snapshots} == set(
+        transport_snapshots.SNAPSHOT_CONTRACTS
     )

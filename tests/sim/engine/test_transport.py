@@ -95,9 +95,9 @@ def scheduler(monkeypatch):
     scheduler.kill(scheduler.world)
 
 
-@pytest.mark.parametrize("promise", checks.PROMISES, ids=lambda promise: promise.__name__)
+@pytest.mark.parametrize("promise", checks.CONTRACTS, ids=lambda promise: promise.__name__)
 def test_it_keeps_every_promise(promise, scheduler, monkeypatch):
-    monkeypatch.setattr(checks, "PROMISES", (promise,))
+    monkeypatch.setattr(checks, "CONTRACTS", (promise,))
 
     def pair():
         network = SimNetwork(scheduler, [])

@@ -397,7 +397,7 @@ def test_rates_that_are_no_seconds_are_refused(kind, what, seconds):
 
 @pytest.mark.parametrize("name", ["x", "", "Crash", None])
 def test_an_unknown_name_lists_the_known_ones(name):
-    with pytest.raises(ConfigError, match=r"there is no fault .*: there are .*crash.*two logs"):
+    with pytest.raises(ConfigError, match=r"unknown fault .*; choose from .*crash.*two logs"):
         by_name(name)
 
 

@@ -255,7 +255,7 @@ def test_no_fault_comes_every(kind, seconds):
         (lambda: StickyPolicy(1.0), "stay must be at least 0 and less than 1, got 1.0"),
         (lambda: StickyPolicy(nan), "stay must be .*, got nan"),
         (lambda: PriorityPolicy(0), "change_every must be .*, got 0"),
-        (lambda: draw_faults(7), "rng=7 is not a random.Random"),
+        (lambda: draw_faults(7), "rng must be a random.Random, .* got 7"),
         (lambda: check_linearizable(5, KvModel()), "history=5 is not a list of Operation"),
         (lambda: check_linearizable([("put", 1)], KvModel()), r"history\[0\]=.* is not an Operation"),
         (lambda: check_linearizable([], KvFsm()), "has no initial"),

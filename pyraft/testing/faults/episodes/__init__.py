@@ -33,7 +33,7 @@ class Episodes(Fault):
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         self._plays_in = cluster
-        cluster.judge.timekeeper.is_strict = cluster.scheduler.lines is None
+        cluster.checker.timekeeper.is_strict = cluster.scheduler.lines is None
         tell_one(self._stage, rng)
         self._stage.bring_all_back()
         self._stage.aftermath.check_leader(self._stage.well, are_all=True)
@@ -41,7 +41,7 @@ class Episodes(Fault):
         self._stage.aftermath.check_answers()
         self._stage.replace_the_stranded()
         self._stage.aftermath.check_nobody_lost()
-        cluster.clients_wait = cluster.judge.timekeeper.is_strict = False
+        cluster.clients_wait = cluster.checker.timekeeper.is_strict = False
         self._plays_in = None
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:

@@ -32,7 +32,7 @@ def change_members(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
 
 
 def _add(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
-    cluster, members = stage.cluster, stage.cluster.judge.members
+    cluster, members = stage.cluster, stage.cluster.checker.members
     others = [one for one in cluster.servers.values() if not members.is_voter(one.id)]
     server = empty_server(stage) if not others or rng.random() < 0.3 else None
     server = server or rng.choice(others or stage.voters())
@@ -59,7 +59,7 @@ def empty_server(stage: Stage) -> SimServer | None:
     """
     cluster = stage.cluster
     for server in cluster.servers.values():
-        if cluster.judge.roster.is_forgotten(server.id):
+        if cluster.checker.roster.is_forgotten(server.id):
             cluster.renew(server)
             return server
     return stage.add_server() if len(cluster.servers) < _MOST_SERVERS else None
@@ -117,7 +117,7 @@ def ask_for_present(stage: Stage, server: SimServer) -> None:
 
 def ask_for_no_change(stage: Stage, server: SimServer, rng: Random) -> None:
     """Request a no-op change: add a voter that is already a voter in the server's own configuration."""
-    voters = stage.cluster.judge.seen(server.id).disk.members.voters
+    voters = stage.cluster.checker.seen(server.id).disk.members.voters
     if voters:
         one = rng.choice(voters)
         stage.ask(

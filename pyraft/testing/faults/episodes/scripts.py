@@ -84,11 +84,11 @@ def arrival(stage: Stage, rng: Random) -> None:
         cluster.renew(server)
         cluster.wipe(server)
     step = rng.randint(0, 1)
-    deaths = [
+    tasks = [
         cluster.scheduler.spawn("fault-arrival", partial(_arrive, stage, one, step)) for one in stage.voters()
     ]
-    for death in deaths:
-        death.join()
+    for task in tasks:
+        task.join()
 
 
 def _arrive(stage: Stage, server: SimServer, step: int) -> None:
@@ -104,11 +104,10 @@ def crowd(stage: Stage, leader: SimServer, rng: Random) -> None:
     for follower in stage.followers(leader) if server is leader else [server]:
         cluster.network.slow(leader.address, follower.address, late)
     stage.stumble(server, ["main", "read", "call", "fsm"], rng)
-    if (
-        server is not leader and rng.random() < 0.5
-    ):  # the follower then learns read indexes before it has the entries
+    if server is not leader and rng.random() < 0.5:
+        # The follower then learns read indexes before it has the entries.
         cluster.slow_disk(server, 0.03, lasting=0.1)
-    stage.command(leader, 25, apart=0.004)
+    stage.command(leader, 25, interval=0.004)
     for _ in range(rng.randint(4, 16)):
         seconds = rng.choice([None, None, 0.003, 0.003, 0.01, 0.05])
         stage.ask(server, Kind.READ, partial(lambda seconds, raft: raft.read_index(seconds), seconds))
@@ -155,10 +154,12 @@ def slow_followers(stage: Stage, leader: SimServer, rng: Random) -> None:
         if now is not None:
             for follower in stage.followers(now):
                 cluster.slow_disk(follower, seconds, lasting=2 * cluster.config.election_timeout)
-            stage.command(now, 10, apart=0.02)
+            stage.command(now, 10, interval=0.02)
 
     cluster.clients_wait = True
-    stage.aftermath.check_office(stage.well, disturb, leaders=1 if cluster.judge.timekeeper.is_strict else 4)
+    stage.aftermath.check_office(
+        stage.well, disturb, leaders=1 if cluster.checker.timekeeper.is_strict else 4
+    )
 
 
 def stalled_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
@@ -181,7 +182,7 @@ def restoration(stage: Stage, leader: SimServer, rng: Random) -> None:
         # new disk.
         late = rng.choice([0.05, 0.1, 0.1]) * cluster.config.leader_lease_timeout
         cluster.network.slow(follower.address, leader.address, late)
-    stage.command(leader, 10, apart=0.002)
+    stage.command(leader, 10, interval=0.002)
     stage.pause(rng.random() * 0.01)
     _read_behind(stage, leader, cluster.scheduler.fresh_random("readers at a restore"))
     stage.stumble(leader, ["snap", "snap", "fsm", "main"], rng)
@@ -205,23 +206,23 @@ def _read_behind(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 def cut_short(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Let a request to the leader reach only some followers, then take servers down."""
-    deed, raft = draw_deed(rng), leader.raft
+    action, raft = draw_deed(rng), leader.raft
     members = raft._state.configurations.latest_index
     if rng.random() < 0.2:
         stage.stumble(leader, ["main", "fsm", "notify"], rng)
-    subject = deed(stage, leader, rng)
+    subject = action(stage, leader, rng)
     # otherwise, interrupt while a new voter is still catching up
-    if deed is change_members and rng.random() < 0.8:
+    if action is change_members and rng.random() < 0.8:
         stage.wait(lambda: raft._state.configurations.latest_index != members, 4 * SOON)
-    if deed is hand_over and rng.random() < 0.7:
+    if action is hand_over and rng.random() < 0.7:
         watched = rng.choice([leader, subject])
-        seen = stage.cluster.judge.seen(watched.id)
+        seen = stage.cluster.checker.seen(watched.id)
         stage.wait(partial(lambda role: seen.role is not role, seen.role), SOON)
     elif rng.random() < 0.8:
         unreached = [one for one in stage.cluster.servers.values() if rng.random() < 0.5]
         if rng.random() < 0.35:
             unreached = [one for one in stage.cluster.servers.values() if one is not subject]
-        stage.keep_from(leader, unreached, is_answered=rng.random() < 0.5)
+        stage.keep_from(leader, unreached, allow_responses=rng.random() < 0.5)
     if rng.random() < 0.3:
         stage.command(leader, 3)
     stage.pause(rng.choice([0.0, 0.002, 0.008, 0.008]))
@@ -236,25 +237,27 @@ def cut_short(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 def _lose_all_that_may_go(stage: Stage, rng: Random) -> None:
     """Take servers down until the rest can only just elect a leader, so that every remaining vote is needed."""
-    well, judge = stage.well(), stage.cluster.judge
-    for server in rng.sample(well, len(well)):
-        if can_elect({one.id: judge.seen(one.id) for one in stage.well() if one is not server}):
+    healthy, checker = stage.well(), stage.cluster.checker
+    for server in rng.sample(healthy, len(healthy)):
+        if can_elect({one.id: checker.seen(one.id) for one in stage.well() if one is not server}):
             stage.lose(server, rng.choice(_SILENT))
 
 
 def _lose_next_leader(stage: Stage, rng: Random) -> None:
     """Take the next leader down as soon as it is elected, or shortly afterward."""
-    cluster, term = stage.cluster, stage.cluster.judge.last_term
-    if stage.wait(lambda: cluster.judge.last_term > term, _ELECTIONS * cluster.config.election_timeout):
+    cluster, term = stage.cluster, stage.cluster.checker.last_term
+    if stage.wait(lambda: cluster.checker.last_term > term, _ELECTIONS * cluster.config.election_timeout):
         stage.pause(rng.choice([0.0, 0.002, 0.008]))
-        stage.lose(cluster.servers[cluster.judge.known.leaders[cluster.judge.last_term]], rng.choice(_LOSSES))
+        stage.lose(
+            cluster.servers[cluster.checker.known.leaders[cluster.checker.last_term]], rng.choice(_LOSSES)
+        )
 
 
 def _go_on_without(stage: Stage, former: SimServer, rng: Random) -> None:
     """Check the remaining servers, then send requests to ``former``, which may still consider itself leader."""
     stage.cluster.clients_wait = True
     if former not in stage.well() and rng.random() < 0.25:  # its application keeps submitting commands
-        stage.command(former, 30, apart=stage.cluster.config.leader_lease_timeout / 3)
+        stage.command(former, 30, interval=stage.cluster.config.leader_lease_timeout / 3)
     leader = stage.aftermath.check_leader(stage.well)
     stage.aftermath.check_answers()
     then = rng.random()
@@ -279,18 +282,18 @@ def grown_apart(stage: Stage, leader: SimServer, rng: Random) -> None:
     if len(others) < 2:
         return
     away = rng.choice(others)
-    stage.hold_entries(but_for=away)
-    stage.keep_from(leader, [one for one in others if one is not away], is_answered=True)
+    stage.hold_entries(except_to=away)
+    stage.keep_from(leader, [one for one in others if one is not away], allow_responses=True)
     stage.command(leader, 3)
     stage.pause(0.01)
     stage.lose(away, rng.choice(_SILENT))
     stage.release()
     stage.hold_entries()
     for _ in range(rng.randint(1, 3)):
-        term = cluster.judge.last_term
+        term = cluster.checker.last_term
         cluster.crash(leader)
         cluster.revive(leader)
-        stage.wait(lambda: cluster.judge.last_term > term, _ELECTIONS * cluster.config.election_timeout)  # noqa: B023
+        stage.wait(lambda: cluster.checker.last_term > term, _ELECTIONS * cluster.config.election_timeout)  # noqa: B023
     others.remove(away)
     for server in [leader, *rng.sample(others, len(others) // 2 - 1 if len(others) > 2 else 0)]:
         stage.lose(server, rng.choice(_LOSSES))
@@ -359,16 +362,16 @@ BEGINNINGS = [bootstrap, arrival]
 def tell_one(stage: Stage, rng: Random) -> None:
     """Run a random script once there is a leader, or possibly a bootstrap script if the cluster is still new."""
     cluster = stage.cluster
-    is_new = all(cluster.judge.seen(id).ballot.term <= 1 for id in cluster.servers)
+    is_new = all(cluster.checker.seen(id).ballot.term <= 1 for id in cluster.servers)
     if is_new and len(cluster.strikes) <= 1 and rng.random() < 0.5:
-        beginning = rng.choice(BEGINNINGS)
-        cluster.scheduler.note("episode", beginning.__name__)
-        beginning(stage, rng)
+        initial = rng.choice(BEGINNINGS)
+        cluster.scheduler.note("episode", initial.__name__)
+        initial(stage, rng)
         return
-    story = rng.choices(list(STORIES), list(STORIES.values()))[0]
+    script = rng.choices(list(STORIES), list(STORIES.values()))[0]
     leader = stage.aftermath.check_leader(stage.well)
     if leader is not None:
-        cluster.scheduler.note("episode", story.__name__.replace("_", " "), leader.id)
+        cluster.scheduler.note("episode", script.__name__.replace("_", " "), leader.id)
         stage.pause(rng.random() * SOON)  # let the clients run
         if leader.is_serving:
-            story(stage, leader, rng)
+            script(stage, leader, rng)

@@ -72,11 +72,11 @@ class Stage:
 
     def voters(self) -> list[SimServer]:
         """Return the voters of the committed configuration."""
-        return [self.cluster.servers[voter.id] for voter in self.cluster.judge.members.voters]
+        return [self.cluster.servers[voter.id] for voter in self.cluster.checker.members.voters]
 
     def followers(self, leader: SimServer) -> list[SimServer]:
         """Return all members other than ``leader``, including non-voters."""
-        return [one for one in self.cluster.judge.roster.member_servers() if one is not leader]
+        return [one for one in self.cluster.checker.roster.member_servers() if one is not leader]
 
     def wait(self, condition: Callable[[], object], seconds: float) -> bool:
         """Wait up to ``seconds`` for ``condition`` to become true, and return whether it did."""
@@ -88,50 +88,50 @@ class Stage:
 
     # Requests that do not wait for the response
 
-    def ask(self, server: SimServer, kind: Kind, question: Question, target: str | None = None) -> None:
+    def ask(self, server: SimServer, kind: Kind, call: Question, target: str | None = None) -> None:
         """Make an API call from an application thread on ``server``. The checker validates the result."""
-        raft, questions = server.raft, self.cluster.judge.questions
+        raft, call_checker = server.raft, self.cluster.checker.questions
 
         def ask() -> None:
-            asked = questions.asking(server, kind, target)
-            questions.asked(asked, question(raft))
+            asked = call_checker.asking(server, kind, target)
+            call_checker.asked(asked, call(raft))
 
         if server.is_serving:
             self.cluster.scheduler.spawn(f"user-{server.id}-{kind.value}", ask, server.group)
 
-    def command(self, server: SimServer, count: int = 1, apart: float = 0.0) -> None:
+    def command(self, server: SimServer, count: int = 1, interval: float = 0.0) -> None:
         """Submit ``count`` read-only commands from an application thread, ``interval`` seconds apart."""
         if server.is_serving:
-            work = partial(self._submit, server, count, apart)
+            work = partial(self._submit, server, count, interval)
             self.cluster.scheduler.spawn(f"user-{server.id}-commands", work, server.group)
 
-    def _submit(self, server: SimServer, count: int, apart: float) -> None:
+    def _submit(self, server: SimServer, count: int, interval: float) -> None:
         raft, group = server.raft, server.group
         for number in range(count):
             try:
                 if isinstance(server.fsm, KvFsm):
                     command = encode_command(f"{server.id}.{number}", ("get",))
                     led_in = leads_in(server)
-                    self.cluster.judge.asked(server, group, command, raft.apply(command, 0.0), led_in)
+                    self.cluster.checker.asked(server, group, command, raft.apply(command, 0.0), led_in)
                 else:
                     raft.barrier(0.0)
             except RaftError:
                 return
-            if apart:
-                self.pause(apart)
+            if interval:
+                self.pause(interval)
 
     # Disruptions
 
-    def lose(self, server: SimServer, how: Loss) -> None:
+    def lose(self, server: SimServer, outage: Loss) -> None:
         """Make the server unavailable until ``bring_back`` is called. Do nothing if it already is."""
         cluster = self.cluster
         if server in self._lost:
             return
-        self._lost[server] = how
-        cluster.scheduler.note(server.id, how.value)
-        if how in (Loss.KILLED, Loss.WITHOUT_POWER):
-            cluster.crash(server, power_loss=how is Loss.WITHOUT_POWER)
-        elif how is Loss.FROZEN:
+        self._lost[server] = outage
+        cluster.scheduler.note(server.id, outage.value)
+        if outage in (Loss.KILLED, Loss.WITHOUT_POWER):
+            cluster.crash(server, power_loss=outage is Loss.WITHOUT_POWER)
+        elif outage is Loss.FROZEN:
             cluster.freeze(server)
         self._cut_links()
 
@@ -142,10 +142,12 @@ class Stage:
         return server
 
     def _cut_links(self) -> None:
-        cluster, everybody = self.cluster, self.cluster.servers.values()
-        for server, how in self._lost.items():
-            inwards = links_between(cluster, everybody, [server]) if how in (Loss.CUT_OFF, Loss.DEAF) else []
-            outwards = links_between(cluster, [server], everybody) if how in (Loss.CUT_OFF, Loss.MUTE) else []
+        cluster, servers = self.cluster, self.cluster.servers.values()
+        for server, outage in self._lost.items():
+            inwards = links_between(cluster, servers, [server]) if outage in (Loss.CUT_OFF, Loss.DEAF) else []
+            outwards = (
+                links_between(cluster, [server], servers) if outage in (Loss.CUT_OFF, Loss.MUTE) else []
+            )
             cluster.network.cut(server, inwards + outwards)
 
     def bring_back(self, server: SimServer) -> None:
@@ -175,15 +177,15 @@ class Stage:
         This cannot be left to the next episode, because disks must not be replaced during a membership
         change.
         """
-        cluster, judge = self.cluster, self.cluster.judge
-        stranded = [
+        cluster, checker = self.cluster, self.cluster.checker
+        diverged = [
             server
             for server in cluster.servers.values()
-            if judge.restores.is_overtaken(judge.seen(server.id).disk, judge.committed)
+            if checker.restores.is_overtaken(checker.seen(server.id).disk, checker.committed)
         ]
         self._keep_lists_in_step()
         # Wipe them together, because each waits for a response from every other voter.
-        for server in stranded:
+        for server in diverged:
             cluster.wipe(server)
             cluster.revive(server)
 
@@ -192,8 +194,8 @@ class Stage:
 
         Otherwise a server with a new disk would wait forever for a peer that has left the cluster.
         """
-        for server in self.cluster.judge.roster.member_servers():
-            server.asks = self.cluster.judge.members
+        for server in self.cluster.checker.roster.member_servers():
+            server.asks = self.cluster.checker.members
 
     def stumble(self, server: SimServer, threads: Sequence[str], rng: Random) -> None:
         """Delay one of the server's ``threads`` a few times at random, to widen short race windows."""
@@ -213,19 +215,17 @@ class Stage:
             scheduler.unhold(rng)
 
     def interrupt(self, server: SimServer, step: int) -> bool:
-        """Kill the server during a disk write after ``step`` more writes, and restart it while it is
-        partitioned.
+        """Kill the server mid-write after ``step`` more writes, and restart it while it is partitioned.
 
         Returns:
             Whether that write happened. If it does not happen in time, the server is killed anyway.
         """
-        cluster, disk, seen = self.cluster, server.disk, self.cluster.judge.seen(server.id)
-        aim = seen.steps + step
-        lags = len(seen.logs) < len(
-            cluster.judge.committed
-        )  # the leader may still be waiting for an earlier response
+        cluster, disk, seen = self.cluster, server.disk, self.cluster.checker.seen(server.id)
+        target_step = seen.steps + step
+        # If the server lags, the leader may still be waiting for an earlier response.
+        lags = len(seen.logs) < len(cluster.checker.committed)
         seconds = _WRITES_WITHIN + (2 * cluster.config.election_timeout if lags else 0.0)
-        came = self.wait(lambda: seen.steps >= aim and (disk.in_flight or disk.closing), seconds)
+        in_time = self.wait(lambda: seen.steps >= target_step and (disk.in_flight or disk.closing), seconds)
         if server in self._lost or not server.is_serving:
             return False
         self.lose(server, Loss.CUT_OFF)
@@ -236,29 +236,25 @@ class Stage:
         cluster.revive(server)
         self.aftermath.check_start(server)
         self.bring_back(server)
-        return came
+        return in_time
 
     def interrupt_again_and_again(self, server: SimServer, rng: Random) -> None:
-        """Crash the server repeatedly, allowing up to two writes each time, until it has nothing left to
-        write.
-        """
+        """Crash the server every few writes until it has nothing left to write."""
         step = rng.randint(0, 2)
         for _ in range(_DEATHS):
             if not self.interrupt(server, step):
                 return
             step = rng.choice([0, 1, 1, 1, 2])
 
-    def keep_from(self, leader: SimServer, unreached: Iterable[SimServer], is_answered: bool) -> None:
-        """Drop the leader's messages to ``unreached``. Unless ``allow_responses`` is true, drop all it
-        receives.
-        """
+    def keep_from(self, leader: SimServer, unreached: Iterable[SimServer], allow_responses: bool) -> None:
+        """Drop the leader's messages to ``unreached``, and its incoming ones unless ``allow_responses``."""
         cluster = self.cluster
-        back = [] if is_answered else links_between(cluster, cluster.servers.values(), [leader])
+        back = [] if allow_responses else links_between(cluster, cluster.servers.values(), [leader])
         cluster.network.cut(self, links_between(cluster, [leader], list(unreached)) + back)
 
-    def hold_entries(self, but_for: SimServer | None = None) -> None:
+    def hold_entries(self, except_to: SimServer | None = None) -> None:
         """Suspend the replicators, so that leaders send heartbeats but no entries, except to ``except_to``."""
-        spared = "" if but_for is None else f"-repl-{but_for.id}"
+        spared = "" if except_to is None else f"-repl-{except_to.id}"
         self.cluster.scheduler.hold(
             self, lambda task: "-repl-" in task.name and not (spared and task.name.endswith(spared))
         )
@@ -272,11 +268,11 @@ class Stage:
 
     def echo(self, rng: Random) -> None:
         """Redeliver requests whose term is lower than the receiver's current term."""
-        judge = self.cluster.judge
+        checker = self.cluster.checker
         old = [
             (src, dst, request)
             for (src, dst, _, _), request in self._said.items()
-            if request.term < judge.seen(dst.split(":")[0]).ballot.term
+            if request.term < checker.seen(dst.split(":")[0]).ballot.term
         ]
         for src, dst, request in rng.sample(old, min(len(old), _ECHOES)):
             self.cluster.network.deliver_again(src, dst, request, rng.random() * 0.01)
