@@ -29,10 +29,10 @@ COUNTS = [
 ]
 
 
-def refusal(**settings):
-    with pytest.raises(ConfigError) as refused:
+def error_message(**settings):
+    with pytest.raises(ConfigError) as raised:
         Config(**settings)
-    return str(refused.value)
+    return str(raised.value)
 
 
 def advised(text):
@@ -60,7 +60,7 @@ def test_settings_are_keyword_only():
     "value", [0, -1.0, 0.0001, float("nan"), float("inf"), "1", None, True, 1e12], ids=repr
 )
 def test_invalid_duration_is_rejected_with_setting_name(name, value):
-    text = refusal(**{name: value})
+    text = error_message(**{name: value})
 
     assert text.startswith((f"{name}=", f"{name} must "))
     assert advised(text) > 0
@@ -69,7 +69,7 @@ def test_invalid_duration_is_rejected_with_setting_name(name, value):
 @pytest.mark.parametrize("name", COUNTS)
 @pytest.mark.parametrize("value", [0, -1, 1.5, "1", None, True], ids=repr)
 def test_invalid_count_is_rejected_with_setting_name(name, value):
-    text = refusal(**{name: value})
+    text = error_message(**{name: value})
 
     assert text.startswith((f"{name}=", f"{name} must "))
     assert advised(text) == 1
@@ -77,12 +77,12 @@ def test_invalid_count_is_rejected_with_setting_name(name, value):
 
 @pytest.mark.parametrize("value", [None, 7, b"n1"])
 def test_local_id_must_be_a_string(value):
-    assert "local_id" in refusal(local_id=value)
+    assert "local_id" in error_message(local_id=value)
 
 
 @pytest.mark.parametrize("value", [None, 1, "yes"])
 def test_pre_vote_must_be_a_bool(value):
-    assert "pre_vote" in refusal(pre_vote=value)
+    assert "pre_vote" in error_message(pre_vote=value)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_pre_vote_must_be_a_bool(value):
     ],
 )
 def test_following_the_advice_gives_a_valid_config(name, settings):
-    text = refusal(**settings)
+    text = error_message(**settings)
     assert text.startswith(f"{name}=")
 
     Config(**{**settings, name: advised(text)})
@@ -117,5 +117,5 @@ def test_following_the_advice_about_timeouts_always_works(heartbeat, other):
         }
         try:
             Config(**settings)
-        except ConfigError as refused:
-            Config(**{**settings, name: advised(str(refused))})
+        except ConfigError as raised:
+            Config(**{**settings, name: advised(str(raised))})

@@ -55,7 +55,7 @@ def test_result_raises_the_error_and_exception_returns_it():
 def test_several_waiters_get_the_same_result():
     f = future()
     waiters = [in_thread(lambda: f.result(PATIENCE)) for _ in range(5)]
-    eventually(lambda: len(f._queue("_wakers")) == 5, "all wait")
+    eventually(lambda: len(f._queue("_wakers")) == 5, "all waiters are registered")
 
     f.try_set_result("done")
 
@@ -77,7 +77,7 @@ def test_timed_out_wait_leaves_future_pending():
 def test_huge_timeout_is_accepted(timeout):
     f = future()
     waiter = in_thread(lambda: f.result(timeout))
-    eventually(lambda: len(f._queue("_wakers")) == 1, "it waits")
+    eventually(lambda: len(f._queue("_wakers")) == 1, "the waiter is registered")
 
     f.set_result("done")
 
@@ -122,12 +122,12 @@ def test_blocking_callback_does_not_delay_waiter():
     entered, leave = threading.Event(), threading.Event()
     f.add_done_callback(lambda _: (entered.set(), leave.wait(PATIENCE)))
     waiter = in_thread(lambda: f.result(PATIENCE))
-    eventually(lambda: len(f._queue("_wakers")) == 1, "it waits")
+    eventually(lambda: len(f._queue("_wakers")) == 1, "the waiter is registered")
     finisher = in_thread(lambda: f.try_set_result("done"))
     assert entered.wait(PATIENCE)
 
     try:
-        eventually(lambda: len(f._queue("_wakers")) == 0, "nobody is left in line")
+        eventually(lambda: len(f._queue("_wakers")) == 0, "no waiter is left")
         assert waiter() == "done"
     finally:
         leave.set()
@@ -297,7 +297,9 @@ def test_concurrent_futures_wait_separates_done_and_pending():
 def test_concurrent_futures_wait_is_woken():
     futures = [future() for _ in range(3)]
     waiting = in_thread(lambda: concurrent.futures.wait(futures, timeout=PATIENCE))
-    eventually(lambda: all(f.__dict__.get("_lazy_waiters") for f in futures), "it waits for all of them")
+    eventually(
+        lambda: all(f.__dict__.get("_lazy_waiters") for f in futures), "wait() is registered on every future"
+    )
 
     for f in futures:
         f.set_result(1)

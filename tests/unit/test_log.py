@@ -54,7 +54,7 @@ def test_batch_encoder_matches_single_entry_encoding(term, now, batch, first):
         )
 
 
-def decoded_or_refused(decode, *arguments):
+def decoded_or_error(decode, *arguments):
     try:
         log = decode(*arguments)
         return log.index, log.term, log.type, log.data, log.extensions, log.encoded
@@ -87,7 +87,7 @@ def test_batch_decoder_matches_single_entry_decoding(terms, first, batch, data):
                 encoded[at % len(encoded)] = data.draw(st.integers(0, 255))
             cut = bytes(encoded[: len(encoded) - data.draw(st.sampled_from([0, 0, 0, 1, 7]))])
 
-            assert decoded_or_refused(decode, index, cut) == decoded_or_refused(decode_log, cut)
+            assert decoded_or_error(decode, index, cut) == decoded_or_error(decode_log, cut)
             index += 1
 
 

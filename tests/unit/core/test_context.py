@@ -21,24 +21,24 @@ def test_every_log_line_includes_id_term_and_role(caplog, id):
     node.log.warning("with an argument=%d", 7)
     node.log.warning("without")
 
-    who = f"[id={id} term=3 role=Follower]"
-    assert caplog.messages == [f"with an argument=7 {who}", f"without {who}"]
+    suffix = f"[id={id} term=3 role=Follower]"
+    assert caplog.messages == [f"with an argument=7 {suffix}", f"without {suffix}"]
     assert {record.filename for record in caplog.records} == {"test_context.py"}
 
 
 def test_transfer_times_out_when_target_does_not_become_leader():
-    node, looked = server("1", term=3), []
-    node.inbox = SimpleNamespace(take=looked.append)  # no events arrive
-    handed_over = RaftFuture(node.runtime)
-    node.watch_transfer(handed_over, "s2", 3, deadline=1010.0)
+    node, deadlines = server("1", term=3), []
+    node.inbox = SimpleNamespace(take=deadlines.append)  # no events arrive
+    transfer = RaftFuture(node.runtime)
+    node.watch_transfer(transfer, "s2", 3, deadline=1010.0)
 
     assert node.take(1020.0) is None  # the role's own deadline is later
 
     node.notifier.stop()
     node.notifier.run()
-    assert looked == [1010.0, 1020.0]
+    assert deadlines == [1010.0, 1020.0]
     with pytest.raises(RaftError, match="s2 did not become leader in time"):
-        handed_over.result(0)
+        transfer.result(0)
 
 
 def test_lowering_trailing_logs_compacts_without_new_snapshot():

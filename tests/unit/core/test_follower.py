@@ -70,11 +70,11 @@ def test_wiped_server_is_caught_up_after_commit_in_later_term():
 
 def timeout_now(node, leader="s2"):
     answers = []
-    stands = accept_timeout_now(
+    transition = accept_timeout_now(
         node, IncomingRpc(TimeoutNowRequest(RpcHeader(leader, leader)), answers.append)
     )
     assert len(answers) == 1
-    return stands
+    return transition
 
 
 def test_granting_vote_resets_election_timer_with_new_random_timeout():
@@ -203,7 +203,7 @@ def test_evicted_entries_reach_fsm(monkeypatch):
         (voters("s2"), NotVoterError),
         (Configuration(), ConfigError),
     ],
-    ids=["it has state already", "it would not vote", "nobody would"],
+    ids=["existing state", "not a voter", "no voters"],
 )
 def test_invalid_live_bootstrap_is_rejected(configuration, error):
     with stage() as s:

@@ -212,7 +212,10 @@ def test_waiter_is_woken_only_when_its_index_is_applied(monkeypatch):
 
     monkeypatch.setattr(Waiters, "notify", counted)
     waiting = [in_thread(partial(running.runner.wait_applied, index, PATIENCE)) for index in (30, 60, 99)]
-    eventually(lambda: sum(len(w.signals) for w in running.runner._awaited.values()) == 3, "all wait")
+    eventually(
+        lambda: sum(len(w.signals) for w in running.runner._awaited.values()) == 3,
+        "all waiters are registered",
+    )
 
     running.apply(*[b"x"] * 50)
     assert waiting[0]() is True
@@ -461,7 +464,7 @@ def test_command_superseded_by_snapshot_has_unknown_outcome():
     error = replaced.exception(PATIENCE)
 
     assert type(error) is OutcomeUnknownError
-    eventually(lambda: running.runner.applied_index == 100, "it goes on")
+    eventually(lambda: running.runner.applied_index == 100, "the snapshot is restored")
     assert running.end() is None
 
 
@@ -513,7 +516,10 @@ def test_only_newer_of_two_pending_snapshots_is_opened():
         running.runner.restore(meta, opener if kept else pruned)  # the store keeps the newest one only
     running.fsm.leave.set()
 
-    eventually(lambda: running.runner.applied_index == 100 or running.runner.stopping, "it has the newer one")
+    eventually(
+        lambda: running.runner.applied_index == 100 or running.runner.stopping,
+        "the newer snapshot is restored",
+    )
     assert running.end() is None
 
 
@@ -525,7 +531,7 @@ def test_missing_snapshot_raises_storage_error_not_fsm_error():
 
     running.runner.restore(snapshot_of(100)[0], gone)
 
-    eventually(lambda: running.runner.stopping, "it gives up")
+    eventually(lambda: running.runner.stopping, "the runner stops")
     failure = running.end()
     assert type(failure) is StorageError
     assert "Restart the server" in str(failure)

@@ -90,13 +90,13 @@ def test_leader_can_release_grant(node):
 
 
 def test_timeout_now_from_leader_releases_grant(node):
-    told = IncomingRpc(TimeoutNowRequest(RpcHeader("s3", "s3"), 2), lambda answer: None)
-    assert accept_timeout_now(node, told) is not None
+    rpc = IncomingRpc(TimeoutNowRequest(RpcHeader("s3", "s3"), 2), lambda answer: None)
+    assert accept_timeout_now(node, rpc) is not None
 
     assert begin_electing(node, "s1")
 
 
-# -- after a restart ---------------------------------------------------------------------------------------
+# -- after a restart --
 
 
 def restarted(node: NodeContext, **settings: object) -> NodeContext:

@@ -30,7 +30,7 @@ CONFIG = Config(local_id="s1", lease_reads=True)
 BACKUP = SnapshotMeta("a backup", 1, 1, S1_TO_S3, 1, 0)
 
 
-# -- the rule ----------------------------------------------------------------------------------------------
+# -- the rule --
 
 
 def in_force(members: Configuration, index: int = 1, committed: int = 1) -> Configurations:
@@ -48,7 +48,7 @@ def in_force(members: Configuration, index: int = 1, committed: int = 1) -> Conf
         (voters("s1"), {}, inf),
         (voters("s2", "s3"), {"s2": 5.0, "s3": 7.0}, -inf),
     ],
-    ids=["one of two", "both", "none", "a majority of five", "too few", "alone", "it has no vote itself"],
+    ids=["one of two", "both", "none", "a majority of five", "too few", "alone", "leader is not a voter"],
 )
 def test_lease_lasts_as_long_as_grants_from_quorum(members, promises, ends):
     assert lease_ends(in_force(members), "s1", promises) == ends
@@ -71,7 +71,7 @@ def test_lease_is_shortened_for_clock_drift():
     assert lease_seconds(1.0, longest=0.5) == 0.5
 
 
-# -- the leader -------------------------------------------------------------------------------------------------
+# -- the leader --
 
 
 class Leading(Steps):
@@ -131,7 +131,7 @@ def test_a_new_leader_does_not_read_before_an_entry_of_its_term_is_committed():
     assert new.index == new.last
 
 
-class Overtaken:
+class Interleaved:
     """A proxy for ``target`` that calls ``turn`` before each attribute read, simulating the main thread."""
 
     def __init__(self, target, turn):
@@ -140,7 +140,7 @@ class Overtaken:
     def __getattr__(self, name):
         self._turn()
         found = getattr(self._target, name)
-        return Overtaken(found, self._turn) if name in ("leadership", "fsm") else found
+        return Interleaved(found, self._turn) if name in ("leadership", "fsm") else found
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
@@ -148,16 +148,16 @@ def test_first_commit_racing_with_read_never_yields_stale_index(is_applied):
     """A new leader's initial commit index may be behind writes that its predecessor acknowledged."""
     answers = []
     for moment in range(1, 30):
-        new, looks = Leading(is_new=True), itertools.count(1)
+        new, reads = Leading(is_new=True), itertools.count(1)
         assert leads_by_lease(new.node)
 
-        def turn(new=new, looks=looks, moment=moment):
-            if next(looks) == moment:
+        def turn(new=new, reads=reads, moment=moment):
+            if next(reads) == moment:
                 new.node.fsm.applied_index = new.last if is_applied else new.commit_index
                 new.commit()
 
-        answers.append(index_by_lease(Overtaken(new.node, turn)))
-        assert next(looks) < 29, "there are moments left to try"
+        answers.append(index_by_lease(Interleaved(new.node, turn)))
+        assert next(reads) < 29, "the loop must cover every attribute read"
 
     assert set(answers) == ({None, new.last} if is_applied else {None})
 
@@ -172,13 +172,13 @@ def test_no_lease_read_while_fsm_lags_commit_index(leading):
     assert leading.index == leading.last
 
 
-def begin_trial(leading):
+def stage_restore(leading):
     trial = Trial(leading.node.runtime, BACKUP, SimpleNamespace(read_back=io.BytesIO), lambda error: None)
     leading.node.fsm.try_out(trial)
     return trial
 
 
-def end_trial(leading, trial):
+def finish_restore(leading, trial):
     trial.keep()
     leading.node.fsm._try_out(trial)
     leading.node.fsm.applied_index = leading.last
@@ -190,23 +190,23 @@ def test_no_lease_read_during_staged_restore_or_rollback(leading):
     )
     assert leading.index is None
 
-    trial = begin_trial(leading)
+    trial = stage_restore(leading)
     leading.leader._restore.end()  # timed out, but the FSM still holds the staged state
     assert leading.index is None
     assert leads_by_lease(leading.node)
 
-    end_trial(leading, trial)
+    finish_restore(leading, trial)
     assert leading.index is not None
 
 
 def test_ending_one_staged_restore_does_not_end_the_next(leading):
     """The snapshot thread may submit the next restore before the FSM thread has finished the first."""
-    first, second = begin_trial(leading), begin_trial(leading)
+    first, second = stage_restore(leading), stage_restore(leading)
 
-    end_trial(leading, first)
+    finish_restore(leading, first)
     assert leading.index is None
 
-    end_trial(leading, second)
+    finish_restore(leading, second)
     assert leading.index is not None
 
 
@@ -269,7 +269,7 @@ def test_leader_has_no_lease_after_stepping_down(leading):
     assert not has_lease(leading.node, leadership)
 
 
-# -- transfers ----------------------------------------------------------------------------------------------------
+# -- transfers --
 
 
 def test_lease_ends_permanently_before_timeout_now_is_sent(leading):
@@ -300,19 +300,19 @@ def test_leader_denies_transfer_vote_until_it_starts_a_transfer(leading):
 
 
 class Voter:
-    """A fake transport to one peer. ``says`` is the grant in milliseconds, or an error to raise."""
+    """A fake transport to one peer. ``grant_ms`` is the grant in milliseconds, or an error to raise."""
 
     def __init__(self, runtime):
         self.runtime = runtime
-        self.says = 1000
+        self.grant_ms = 1000
         self.asked = []
 
     def call(self, peer, request, timeout):
         self.asked.append(request.lease)
         self.runtime.at += 0.2
-        if isinstance(self.says, Exception):
-            raise self.says
-        return AppendEntriesResponse(RpcHeader("s2", "s2"), 1, 1, True, promised_ms=self.says)
+        if isinstance(self.grant_ms, Exception):
+            raise self.grant_ms
+        return AppendEntriesResponse(RpcHeader("s2", "s2"), 1, 1, True, promised_ms=self.grant_ms)
 
 
 @pytest.fixture
@@ -345,17 +345,19 @@ def test_grant_is_measured_from_when_request_was_sent(beating):
 
 def test_voter_with_shorter_timeout_gives_shorter_grant(beating):
     leading, voter, beat = beating
-    asked_at, voter.says = leading.node.runtime.now(), 100
+    asked_at, voter.grant_ms = leading.node.runtime.now(), 100
 
     beat()
 
     assert leading.sessions["s2"].promised_until == pytest.approx(asked_at + 0.08)
 
 
-@pytest.mark.parametrize("says", [0, TransportError("gone")], ids=["an older version, or Go", "unreachable"])
-def test_peer_without_grant_does_not_count(beating, says):
+@pytest.mark.parametrize(
+    "grant_ms", [0, TransportError("gone")], ids=["an older version, or Go", "unreachable"]
+)
+def test_peer_without_grant_does_not_count(beating, grant_ms):
     leading, voter, beat = beating
-    voter.says = says
+    voter.grant_ms = grant_ms
 
     beat()
 
@@ -403,7 +405,7 @@ def test_lease_reads_complete_immediately_on_callers_thread():
         for peer in s.peers.values():
             peer.promises = 5000
         s.raft.apply(b"a").result(PATIENCE)
-        eventually(lambda: s.raft.read_index().done(), "a majority has promised")
+        eventually(lambda: s.raft.read_index().done(), "a quorum has granted a lease")
 
         assert s.raft.read_index().result(0) == s.raft.commit_index
         assert s.raft.verify_leader().done()

@@ -27,13 +27,13 @@ LEADER, FOLLOWER = RpcHeader("n1", "n1.test:1"), RpcHeader("n2", "n2.test:1")
 
 
 class Pipeline:
-    def __init__(self, refuses, on_reply, on_error):
-        self.refuses, self.on_reply, self.on_error = refuses, on_reply, on_error
+    def __init__(self, rejects, on_reply, on_error):
+        self.rejects, self.on_reply, self.on_error = rejects, on_reply, on_error
         self.sent = []
         self.closed = False
 
     def send(self, request):
-        if self.refuses:
+        if self.rejects:
             raise TransportError("too large")
         self.sent.append(request)
 
@@ -49,8 +49,8 @@ class Pipeline:
 class Peer:
     """A transport whose peer responds to every probe. The test drives its pipelines, which can reject sends."""
 
-    def __init__(self, refuses=False):
-        self.refuses = refuses
+    def __init__(self, rejects=False):
+        self.rejects = rejects
         self.pipelines = []
         self.probes = 0
         self.asked = []
@@ -65,7 +65,7 @@ class Peer:
         return AppendEntriesResponse(FOLLOWER, 1, 0, request.prev_log_entry == 0, True)
 
     def pipeline(self, peer, on_reply, on_error):
-        self.pipelines.append(Pipeline(self.refuses, on_reply, on_error))
+        self.pipelines.append(Pipeline(self.rejects, on_reply, on_error))
         return self.pipelines[-1]
 
 
@@ -103,13 +103,13 @@ def start():
 def test_recovered_heartbeat_does_not_close_pipeline_with_inflight_request(start):
     peer = Peer()
     replicator, facts = start(peer)
-    eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are on their way")
+    eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are in flight")
     stream = peer.pipelines[0]
 
     replicator.peer_is_reachable()
     stream.answer()  # Queued after the notification, so once this response is handled, both have been.
 
-    eventually(lambda: not replicator._window.in_flight, "the answer was looked at")
+    eventually(lambda: not replicator._window.in_flight, "the response is handled")
     assert (len(peer.pipelines), stream.closed) == (1, False)
     assert facts[-1].index == 3
 
@@ -117,33 +117,33 @@ def test_recovered_heartbeat_does_not_close_pipeline_with_inflight_request(start
 def test_late_response_from_broken_pipeline_is_ignored(start):
     peer = Peer()
     replicator, _ = start(peer)
-    eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are on their way")
+    eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are in flight")
     peer.pipelines[0].on_error(TransportError("broken"))
-    eventually(lambda: len(peer.pipelines) == 2 and peer.pipelines[1].sent, "they are on their way again")
+    eventually(lambda: len(peer.pipelines) == 2 and peer.pipelines[1].sent, "the entries are resent")
 
     peer.pipelines[0].answer()
     replicator.peer_is_reachable()  # closes a pipeline that has nothing in flight
     peer.pipelines[1].answer()
 
-    eventually(lambda: not replicator._window.in_flight, "the answer was looked at")
+    eventually(lambda: not replicator._window.in_flight, "the response is handled")
     assert (len(peer.pipelines), peer.pipelines[1].closed) == (2, False)
 
 
 def test_recovered_heartbeat_makes_idle_pipeline_probe_again(start):
     peer = Peer()
     replicator, _ = start(peer)
-    eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are on their way")
+    eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are in flight")
     peer.pipelines[0].answer()
-    eventually(lambda: not replicator._window.in_flight, "the answer was looked at")
+    eventually(lambda: not replicator._window.in_flight, "the response is handled")
     probes = peer.probes
 
     replicator.peer_is_reachable()
 
-    eventually(lambda: peer.probes > probes, "it probes")
+    eventually(lambda: peer.probes > probes, "the replicator probes")
     assert peer.pipelines[0].closed
 
 
-STRANGER = RpcHeader("n3", "n2.test:1")
+WRONG_SERVER = RpcHeader("n3", "n2.test:1")
 
 
 def test_response_from_wrong_server_is_treated_as_failure(start, caplog):
@@ -151,34 +151,34 @@ def test_response_from_wrong_server_is_treated_as_failure(start, caplog):
 
     class Misled(Peer):
         def call(self, peer, request, timeout):
-            return replace(super().call(peer, request, timeout), header=STRANGER)
+            return replace(super().call(peer, request, timeout), header=WRONG_SERVER)
 
     replicator, facts = start(Misled())
 
-    eventually(lambda: replicator._failures.in_a_row >= 2, "its answers are failures")
+    eventually(lambda: replicator._failures.in_a_row >= 2, "the responses count as failures")
     assert "expected n2 at n2.test:1, but n3 responded" in caplog.text
     assert not facts
-    assert "n2" in replicator._transport.forgotten, "a new connection may lead to the right one"
+    assert "n2" in replicator._transport.forgotten, "a new connection may reach the right server"
 
 
 def test_response_from_wrong_server_closes_pipeline(start):
     peer = Peer()
     _, facts = start(peer)
-    eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are on their way")
+    eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are in flight")
     known = len(facts)
 
-    peer.pipelines[0].on_reply(AppendEntriesResponse(STRANGER, 1, 3, True))
+    peer.pipelines[0].on_reply(AppendEntriesResponse(WRONG_SERVER, 1, 3, True))
 
-    eventually(lambda: peer.pipelines[0].closed, "it ends")
-    assert peer.forgotten == ["n2"], "a new connection may lead to the right one"
+    eventually(lambda: peer.pipelines[0].closed, "the pipeline is closed")
+    assert peer.forgotten == ["n2"], "a new connection may reach the right server"
     assert facts[known:] == []
 
 
 def test_successful_probe_does_not_reset_backoff_for_failing_batch(start):
-    peer = Peer(refuses=True)
+    peer = Peer(rejects=True)
     replicator, _ = start(peer)
 
-    eventually(lambda: replicator._failures.in_a_row >= 4, "the back-off grows")
+    eventually(lambda: replicator._failures.in_a_row >= 4, "the backoff grows")
 
 
 class SlowToRead(InmemStore):
@@ -286,17 +286,17 @@ class SlowLink:
     """A slow link between a replicator and its peer. Heartbeats bypass it, and the test acts as the thread.
 
     Attributes:
-        given_up: Seconds after which each abandoned pipeline was closed.
+        abandoned: Seconds after which each abandoned pipeline was closed.
         loses: Whether the link drops all requests until the next pipeline opens.
     """
 
-    def __init__(self, logs, bytes_per_second, transport_patience=inf):
+    def __init__(self, logs, bytes_per_second, transport_timeout=inf):
         self.runtime, self.replicator, _ = far_behind(0.0, logs)
         self.pipelines = self.replicator._transport.pipelines
         self.session = self.replicator._session
         self.bytes_per_second = bytes_per_second
-        self.transport_patience = transport_patience
-        self.given_up = []
+        self.transport_timeout = transport_timeout
+        self.abandoned = []
         self.loses = False
 
     @property
@@ -320,7 +320,7 @@ class SlowLink:
             return
         began, sent = replicator._window.silent_since(), replicator._window.in_flight[0]
         arrives_at = inf if self.loses else began + sent.size / self.bytes_per_second
-        breaks_at = began + self.transport_patience
+        breaks_at = began + self.transport_timeout
         runtime.at = (
             max(runtime.at, min(wake_at, arrives_at, breaks_at)) + 1e-6
         )  # otherwise rounding could stop the clock
@@ -334,7 +334,7 @@ class SlowLink:
         else:
             replicator._check_progress()
         if replicator._stream is None:
-            self.given_up.append(runtime.at - began)
+            self.abandoned.append(runtime.at - began)
 
 
 def commands(*sizes):
@@ -347,7 +347,7 @@ def test_timeout_doubles_until_large_command_gets_through():
     link.carry(seconds=60)
 
     assert link.is_done
-    assert link.given_up == pytest.approx([2, 4, 8])
+    assert link.abandoned == pytest.approx([2, 4, 8])
 
 
 def test_slow_link_keeps_longer_timeout_for_next_large_command():
@@ -356,11 +356,11 @@ def test_slow_link_keeps_longer_timeout_for_next_large_command():
     link.carry(seconds=60)
 
     assert link.is_done
-    assert link.given_up == pytest.approx([2])
+    assert link.abandoned == pytest.approx([2])
 
 
 def test_slow_link_gets_smaller_requests_to_avoid_transport_timeout():
-    link = SlowLink(commands(*[1000] * 200), bytes_per_second=5_000, transport_patience=10)
+    link = SlowLink(commands(*[1000] * 200), bytes_per_second=5_000, transport_timeout=10)
 
     link.carry(seconds=200)
 
@@ -374,7 +374,7 @@ def test_dead_connection_to_live_peer_does_not_increase_timeout():
         link.loses = True
         link.carry(seconds=2.1)
 
-    assert link.given_up == pytest.approx([2, 2, 2])
+    assert link.abandoned == pytest.approx([2, 2, 2])
 
 
 def test_timeout_shrinks_when_link_is_fast_again():
@@ -431,7 +431,7 @@ class Watched(Pipeline):
 
 class WatchedPeer(Peer):
     def pipeline(self, peer, on_reply, on_error):
-        self.pipelines.append(Watched(self.refuses, on_reply, on_error))
+        self.pipelines.append(Watched(self.rejects, on_reply, on_error))
         return self.pipelines[-1]
 
 
@@ -451,7 +451,7 @@ def parked(start):
     """Return an idle replicator whose peer is caught up, with its pipeline and its events."""
     peer = WatchedPeer()
     replicator, facts = start(peer)
-    eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are on their way")
+    eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are in flight")
     stream = peer.pipelines[0]
     stream.answer()
     eventually(lambda: not replicator._window.in_flight and replicator._turn._free, "the thread waits again")
@@ -508,7 +508,7 @@ def test_command_offered_to_busy_replicator_is_sent_afterward(parked):
     stream.gate.set()
     stream.answer()
 
-    eventually(lambda: indexes(stream)[-1] == [68], "it is sent after them")
+    eventually(lambda: indexes(stream)[-1] == [68], "the last command is sent")
 
 
 def test_replicator_waits_for_send_token_during_inline_send(parked):
@@ -523,11 +523,11 @@ def test_replicator_waits_for_send_token_during_inline_send(parked):
     replicator._entries.stage([Log(5, 1, data=b"y")])
     replicator.poke()
     stream.answer()
-    eventually(lambda: replicator._turn._is_wanted, "it is awake")
+    eventually(lambda: replicator._turn._is_wanted, "the replicator wants the send token")
     assert len(stream.sent) == sent
     stream.gate.set()
 
-    eventually(lambda: indexes(stream)[-1] == [5], "it goes on once it has its turn")
+    eventually(lambda: indexes(stream)[-1] == [5], "the replicator sends the next entry")
     main.join(PATIENCE)
     assert indexes(stream)[-2] == [4]
 
@@ -538,7 +538,7 @@ def test_response_needing_no_action_does_not_wake_replicator(parked):
         stage(replicator, b"x")
         stream.answer()
         assert facts[-1].index == index  # the leader is notified immediately
-    eventually(lambda: not replicator._window.in_flight, "the thread has looked")
+    eventually(lambda: not replicator._window.in_flight, "the responses are handled")
 
     senders = stream.senders[-36:]
     assert senders.count(threading.get_ident()) > 30  # the thread may wake occasionally
@@ -550,7 +550,7 @@ def test_commit_index_reaches_peer_without_waking_replicator(parked):
     stream.answer()
     replicator._session.leadership.commit_index = 4
 
-    eventually(lambda: stream.sent[-1].leader_commit_index == 4, "the news of the commit")
+    eventually(lambda: stream.sent[-1].leader_commit_index == 4, "the commit index is sent")
     assert not stream.sent[-1].entries
 
 
@@ -558,11 +558,11 @@ def test_inline_send_to_long_idle_replicator_requests_wakeup(parked):
     """Otherwise the response would not be checked until the replicator's long wait ends."""
     replicator, stream, _ = parked
     replicator._session.leadership.commit_index = 3
-    eventually(lambda: stream.sent[-1].leader_commit_index == 3, "the news of the commit")
+    eventually(lambda: stream.sent[-1].leader_commit_index == 3, "the commit index is sent")
     stream.answer()
     eventually(
         lambda: replicator._turn._free and replicator._wakes_at > replicator._runtime.now() + 0.5,
-        "it waits for long",
+        "the replicator is idle",
     )
 
     assert stage(replicator, b"x")
@@ -574,26 +574,28 @@ def test_rejected_inline_send_is_handled_immediately(parked):
 
     stream.on_reply(AppendEntriesResponse(FOLLOWER, 1, 0, False, True))
 
-    eventually(lambda: stream.closed, "it goes back to probing")
+    eventually(lambda: stream.closed, "the pipeline is closed")
 
 
 def test_replicator_closes_pipeline_that_fails_during_inline_send(parked):
     replicator, stream, _ = parked
-    stream.refuses = True
+    stream.rejects = True
 
     stage(replicator, b"x")
 
-    eventually(lambda: stream.closed, "the stream is given up")
-    eventually(lambda: replicator._failures.in_a_row or replicator._transport.probes > 1, "it probes")
+    eventually(lambda: stream.closed, "the pipeline is closed")
+    eventually(
+        lambda: replicator._failures.in_a_row or replicator._transport.probes > 1, "the replicator probes"
+    )
 
 
 def test_replicator_survives_pipeline_failure_during_tick(parked):
     replicator, stream, _ = parked
-    stream.refuses = True
+    stream.rejects = True
     replicator._session.leadership.commit_index = 3
 
     eventually(lambda: stream.closed, "the tick finds it broken")
-    eventually(lambda: len(replicator._transport.pipelines) > 1, "a new stream is opened")
+    eventually(lambda: len(replicator._transport.pipelines) > 1, "a new pipeline is opened")
 
 
 def test_response_received_before_pipeline_failure_counts(parked):
@@ -602,7 +604,7 @@ def test_response_received_before_pipeline_failure_counts(parked):
     stream.answer()
     stream.on_error(TransportError("the peer has gone"))
 
-    eventually(lambda: replicator._transport.asked, "it probes")
+    eventually(lambda: replicator._transport.asked, "the replicator probes")
     assert [fact.index for fact in facts if isinstance(fact, PeerMatched)][-1] == 4
 
 
@@ -620,7 +622,7 @@ def test_entries_already_on_peer_are_probed_and_not_resent(start):
     peer = HoldsMore()
     replicator, _ = start(peer, first=2)
 
-    eventually(lambda: peer.pipelines, "a stream is opened")
+    eventually(lambda: peer.pipelines, "a pipeline is opened")
 
     assert peer.asked == [1, 3]
     assert replicator._progress.next == 4
@@ -630,13 +632,13 @@ def test_possibly_wiped_peer_is_first_probed_at_commit_index(start):
     """An empty server derives its catch-up target from the request that it rejects."""
     peer = HoldsMore()
     start(peer, first=2)
-    eventually(lambda: peer.pipelines, "a stream is opened")
+    eventually(lambda: peer.pipelines, "a pipeline is opened")
     del peer.asked[:]
     peer.last = 0
 
     peer.pipelines[0].on_error(TransportError("the peer has gone"))
 
-    eventually(lambda: len(peer.pipelines) > 1, "a new stream is opened")
+    eventually(lambda: len(peer.pipelines) > 1, "a new pipeline is opened")
     assert peer.asked == [1, 0]
 
 
@@ -652,20 +654,20 @@ class BreaksStreams(HoldsMore):
     def pipeline(self, peer, on_reply, on_error):
         if self.how == "cannot be opened":
             self.pipelines.append(None)
-            raise TransportError("nobody serves there")
+            raise TransportError("connection refused")
         pipeline = super().pipeline(peer, on_reply, on_error)
-        pipeline.refuses = self.how == "refuses a batch"
+        pipeline.rejects = self.how == "rejects a batch"
         if self.how == "breaks later":
             pipeline.send = lambda request: on_error(TransportError("too large"))
         return pipeline
 
 
-@pytest.mark.parametrize("how", ["cannot be opened", "refuses a batch", "breaks later"])
+@pytest.mark.parametrize("how", ["cannot be opened", "rejects a batch", "breaks later"])
 def test_every_pipeline_failure_backs_off_and_probes_at_commit_index(start, how):
     peer = BreaksStreams(how)
     replicator, _ = start(peer, first=3)
 
-    eventually(lambda: replicator._failures.in_a_row >= 5, "the back-off grows")
+    eventually(lambda: replicator._failures.in_a_row >= 5, "the backoff grows")
 
     assert peer.asked[:6] == [2, 1] * 3
     assert len(peer.pipelines) <= 6  # one more failure may have occurred since
@@ -702,7 +704,7 @@ def test_go_server_is_probed_at_its_last_index_before_older_snapshot_is_sent(sta
     peer = GoServer(first, terms)
     start(peer, first=4, log="1" * 12)
 
-    eventually(lambda: peer.pipelines, "a stream is opened")
+    eventually(lambda: peer.pipelines, "a pipeline is opened")
 
     assert peer.asked == asked
 
@@ -721,7 +723,7 @@ def test_go_server_with_long_conflict_catches_up_despite_connection_failures(sta
     peer.call = call
     start(peer, first=first, log="1" * 90)
 
-    eventually(lambda: peer.pipelines, "a stream is opened")
+    eventually(lambda: peer.pipelines, "a pipeline is opened")
 
     assert peer.asked[-1] == 5
     assert len(peer.asked) < 100
@@ -740,7 +742,7 @@ def test_replicator_backs_off_when_go_server_cannot_store_entries(start):
     peer = FullDisk(1, "111")
     replicator, _ = start(peer, log="1" * 12)
 
-    eventually(lambda: replicator._failures.in_a_row >= 5, "the back-off grows")
+    eventually(lambda: replicator._failures.in_a_row >= 5, "the backoff grows")
 
     assert len(peer.pipelines) <= 6  # one more failure may have occurred since
     assert set(peer.asked) == {3}  # the probe index does not move back
@@ -766,28 +768,28 @@ class NewestSnapshot:
 class TakesSnapshots(GoServer):
     """A peer that rejects appends after each snapshot because its log conflicts, or whose disk is full."""
 
-    def __init__(self, has_room):
+    def __init__(self, has_space):
         super().__init__(1, "0" * 50)
-        self.has_room, self.sent = has_room, 0
+        self.has_space, self.sent = has_space, 0
 
     def install_snapshot(self, peer, request, source, *_):
         self.sent += 1
-        if not self.has_room:
+        if not self.has_space:
             raise TransportError("its disk is full")
         return InstallSnapshotResponse(FOLLOWER, 1, True)
 
 
-@pytest.mark.parametrize("has_room", [True, False])
-def test_ineffective_snapshot_is_resent_with_backoff(start, caplog, has_room):
+@pytest.mark.parametrize("has_space", [True, False])
+def test_ineffective_snapshot_is_resent_with_backoff(start, caplog, has_space):
     caplog.set_level("INFO", "pyraft")
-    peer = TakesSnapshots(has_room)
+    peer = TakesSnapshots(has_space)
     log = behind_a_snapshot(20, 60)
     replicator, _ = start(peer, first=71, log=log, snapshots=NewestSnapshot(20))
 
-    eventually(lambda: replicator._failures.in_a_row >= 5, "the back-off grows")
+    eventually(lambda: replicator._failures.in_a_row >= 5, "the backoff grows")
 
     assert peer.sent <= 6  # one more failure may have occurred since
-    assert sum("failed to reach" in message for message in caplog.messages) == (not has_room)
+    assert sum("failed to reach" in message for message in caplog.messages) == (not has_space)
 
 
 class GivesHints(GoServer):
@@ -803,7 +805,7 @@ def test_hint_before_leaders_first_entry_is_followed_in_one_step(start):
     peer = GivesHints(1, "1" * 20 + "2" * 40)
     start(peer, first=71, log=behind_a_snapshot(20, 60))
 
-    eventually(lambda: peer.pipelines, "a stream is opened")
+    eventually(lambda: peer.pipelines, "a pipeline is opened")
 
     assert peer.asked[:2] == [70, 20]
 
@@ -820,7 +822,7 @@ def test_no_inline_send_while_reachable_notification_is_pending(parked):
     assert len(stream.sent) == sent
     del replicator._inbox.put
     replicator.peer_is_reachable()
-    eventually(lambda: len(replicator._transport.pipelines) > 1, "a new stream is opened")
+    eventually(lambda: len(replicator._transport.pipelines) > 1, "a new pipeline is opened")
 
 
 @pytest.mark.parametrize(("batches", "sent_by_main"), [("111", 2), ("12", 1), ("21", 1)])

@@ -30,7 +30,7 @@ def running(store):
         yield raft
 
 
-@pytest.mark.parametrize("members", [ALONE, WITH_NONVOTERS], ids=["alone", "with a member that has no vote"])
+@pytest.mark.parametrize("members", [ALONE, WITH_NONVOTERS], ids=["alone", "with a nonvoter"])
 def test_only_voter_leads_immediately_after_every_restart(members):
     store, network = InmemStore(), InmemNetwork()
     bootstrap_cluster(

@@ -27,7 +27,7 @@ class Sending:
         return InstallSnapshotResponse(RpcHeader("n2", "n2.test:1"), 1, True)
 
 
-def is_given_up(meanwhile):
+def is_aborted(meanwhile):
     runtime, config = ClockRuntime(), Config(local_id="n1", election_timeout=1.0)
     leadership = Leadership(1, 0, config)
     session = Session(Server("n2", "n2.test:1"), leadership, runtime.now(), 1)
@@ -47,8 +47,8 @@ def test_brief_disk_stall_does_not_abort_transfer():
         session.leadership.write_began_at = runtime.now()
         runtime.at += 3
 
-    assert not is_given_up(stall)
+    assert not is_aborted(stall)
 
 
 def test_stopping_replication_aborts_transfer():
-    assert is_given_up(lambda runtime, session: session.end())
+    assert is_aborted(lambda runtime, session: session.end())

@@ -50,7 +50,7 @@ def a_file_in_its_place(path):
     path.write_text("")
 
 
-FATES = {
+CHANGES = {
     deleted: "n1 was deleted or moved while this server was running",
     moved_away: "n1 was deleted or moved while this server was running",
     a_file_in_its_place: "was deleted or moved",
@@ -60,7 +60,7 @@ FATES = {
 
 
 @pytest.mark.parametrize(
-    ("happens", "finding"), FATES.items(), ids=lambda value: getattr(value, "__name__", "")
+    ("happens", "finding"), CHANGES.items(), ids=lambda value: getattr(value, "__name__", "")
 )
 def test_missing_directory_is_detected_and_writes_fail(path, store, happens, finding):
     store.check_files()
@@ -75,8 +75,8 @@ def test_missing_directory_is_detected_and_writes_fail(path, store, happens, fin
         store.store_log(Log(2, 1, data=b"y"))
 
 
-@pytest.mark.parametrize("goes_on", [False, True])
-def test_backup_copied_over_open_files_is_detected(path, store, goes_on):
+@pytest.mark.parametrize("keeps_writing", [False, True])
+def test_backup_copied_over_open_files_is_detected(path, store, keeps_writing):
     """The inodes stay the same, but the content is older."""
     backup = shutil.copytree(path, path.with_name("backup"))
     store.store_log(Log(2, 1, data=b"y"))
@@ -86,7 +86,7 @@ def test_backup_copied_over_open_files_is_detected(path, store, goes_on):
         with open(path / name, "r+b") as file:
             file.write(older)
 
-    if goes_on:
+    if keeps_writing:
         store.store_log(Log(3, 1, data=b"z"))
 
     with pytest.raises(StorageError, match="replaced while this server was running"):

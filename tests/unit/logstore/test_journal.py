@@ -201,11 +201,11 @@ def test_flipped_bit_is_detected_or_harmless(path):
         append(file, record)
     file.close()
     healthy = path.read_bytes()
-    every_ends = [*range(64), *range(CONTENT - 4, SECTOR)]  # lengths, data, checksums and tags
-    for at in (sector * SECTOR + place for sector in range(7 * BLOCK // SECTOR) for place in every_ends):
-        damaged = bytearray(healthy)
-        damaged[at] ^= 1 << at % 8
-        path.write_bytes(damaged)
+    sector_edges = [*range(64), *range(CONTENT - 4, SECTOR)]  # lengths, data, checksums and tags
+    for at in (sector * SECTOR + place for sector in range(7 * BLOCK // SECTOR) for place in sector_edges):
+        corrupted = bytearray(healthy)
+        corrupted[at] ^= 1 << at % 8
+        path.write_bytes(corrupted)
         try:
             assert reopened(path) == records, at
         except JournalDamage:

@@ -219,18 +219,18 @@ class Consumer:
     def __init__(self):
         self.inbox = ThreadInbox()
         self.channel = NotifyChannel(self.inbox, "look")
-        self.news = 0
+        self.produced = 0
         self.seen = 0
 
     def produce(self):
-        self.news += 1
+        self.produced += 1
         self.channel.poke()
 
     def consume_all(self):
         """Consume as the roles do: take the event, clear the flag, then read the state."""
         while self.inbox.take(LONG_AGO) is not None:
             self.channel.clear()
-            self.seen = self.news
+            self.seen = self.produced
 
 
 def test_notifications_are_coalesced():
@@ -249,7 +249,7 @@ def test_notification_between_take_and_clear_is_not_lost():
     assert c.inbox.take(LONG_AGO) == "look"
     c.produce()  # dropped because the flag is still set
     c.channel.clear()
-    c.seen = c.news  # still seen, because the read follows the clear
+    c.seen = c.produced  # still seen, because the read follows the clear
 
     assert c.seen == 2
 
@@ -261,7 +261,7 @@ def test_notification_between_clear_and_read_wakes_consumer_again():
     assert c.inbox.take(LONG_AGO) == "look"
     c.channel.clear()
     c.produce()
-    c.seen = c.news
+    c.seen = c.produced
 
     assert c.inbox.take(later()) == "look"
 
@@ -285,7 +285,7 @@ def test_clearing_flag_during_notification_loses_nothing():
     def middle(event):
         c.channel._inbox = c.inbox
         c.channel.clear()
-        c.seen = c.news
+        c.seen = c.produced
         c.produce()
         c.inbox.put(event)
 
@@ -293,7 +293,7 @@ def test_clearing_flag_during_notification_loses_nothing():
     c.produce()
     c.consume_all()
 
-    assert c.seen == c.news == 2
+    assert c.seen == c.produced == 2
 
 
 def test_update_coalesced_with_pending_notification_is_seen():
@@ -309,7 +309,7 @@ def test_update_coalesced_with_pending_notification_is_seen():
     c.produce()
     c.consume_all()
 
-    assert c.seen == c.news == 2
+    assert c.seen == c.produced == 2
 
 
 def test_no_notification_is_lost_between_real_threads():
@@ -318,7 +318,7 @@ def test_no_notification_is_lost_between_real_threads():
 
     def produce():
         for _ in range(total):
-            c.news += 1
+            c.produced += 1
             c.channel.poke()
 
     def consume():
@@ -326,7 +326,7 @@ def test_no_notification_is_lost_between_real_threads():
             if c.inbox.take(later()) is None:
                 return
             c.channel.clear()
-            c.seen = c.news
+            c.seen = c.produced
 
     consumer = in_thread(consume)
     in_thread(produce)()

@@ -19,11 +19,11 @@ def test_true_condition_returns_without_waiting():
 
 
 def test_notify_wakes_all_waiters():
-    waiters, news = Waiters(RUNTIME), []
-    joined = [in_thread(lambda: waiters.wait_until(lambda: bool(news), PATIENCE)) for _ in range(4)]
-    eventually(lambda: len(waiters.signals) == 4, "all wait")
+    waiters, updates = Waiters(RUNTIME), []
+    joined = [in_thread(lambda: waiters.wait_until(lambda: bool(updates), PATIENCE)) for _ in range(4)]
+    eventually(lambda: len(waiters.signals) == 4, "all waiters are registered")
 
-    news.append(True)
+    updates.append(True)
     waiters.notify()
 
     assert [join() for join in joined] == [True] * 4
@@ -34,7 +34,7 @@ def test_wait_continues_while_condition_is_false():
     joined = in_thread(lambda: waiters.wait_until(lambda: applied[0] >= 3, PATIENCE))
 
     for index in (1, 2, 3):
-        eventually(lambda: waiters.signals, "it waits")
+        eventually(lambda: waiters.signals, "the waiter is registered")
         applied[0] = index
         waiters.notify()
 
@@ -44,11 +44,11 @@ def test_wait_continues_while_condition_is_false():
 def test_notification_between_check_and_wait_is_not_lost():
     # The condition becomes true right after the first check, before the waiter is registered.
     waiters = Waiters(RUNTIME)
-    looks = []
+    checks = []
 
     def holds():
-        looks.append(True)
-        return len(looks) > 1
+        checks.append(True)
+        return len(checks) > 1
 
     assert waiters.wait_until(holds, timeout=None)
 
@@ -63,9 +63,9 @@ def test_timed_out_wait_returns_false_and_unregisters(timeout):
 
 def test_condition_is_checked_once_more_at_timeout():
     waiters = Waiters(RUNTIME)
-    looks = iter([False, False, True])
+    checks = iter([False, False, True])
 
-    assert waiters.wait_until(lambda: next(looks), timeout=0)
+    assert waiters.wait_until(lambda: next(checks), timeout=0)
 
 
 def test_waiting_on_pyraft_thread_or_in_event_loop_is_rejected():

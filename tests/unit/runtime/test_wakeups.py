@@ -17,7 +17,7 @@ from tests.support.threads import in_thread
 
 
 @pytest.fixture(autouse=True)
-def nobody_looks_for_itself(monkeypatch):
+def no_fallback_polling(monkeypatch):
     """Disable fallback polling, which would hide a lost wakeup by merely delaying it."""
     monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 10 * PATIENCE)
 
@@ -202,7 +202,7 @@ def test_hurried_chain_widens_and_later_narrows_again():
 
     lanes.hurry()
     assert sum(woken(sleepers)) == 1 + WIDTH
-    assert not lanes.then(lambda: pytest.fail("it is not worth waiting for"))
+    assert not lanes.then(lambda: pytest.fail("the callback must not run"))
     for _ in range(200 + 1):  # including the waiter woken before hurry()
         lanes.go_on()
     assert woken(sleepers) == [1] * 200
@@ -307,7 +307,7 @@ def test_signal_can_be_waited_for_again_after_timeout(timeout):
 
 def all_are_woken(lanes, crowd):
     waiting = [in_thread(signal.wait) for signal in crowd]
-    eventually(lambda: all(hasattr(signal, "_asleep") for signal in crowd), "all sleep")
+    eventually(lambda: all(hasattr(signal, "_asleep") for signal in crowd), "all waiters are asleep")
 
     for signal in crowd:
         signal.set()
@@ -356,7 +356,7 @@ def test_interrupted_wait_wakes_next_waiter():
 
     interrupted._lock = Interrupting()
     waiting = in_thread(lambda: next.wait())
-    eventually(lambda: hasattr(next, "_asleep"), "it sleeps")
+    eventually(lambda: hasattr(next, "_asleep"), "the waiter is asleep")
     next.set()
 
     with pytest.raises(KeyboardInterrupt):
@@ -432,12 +432,12 @@ def test_timeout_or_poll_during_progress_does_not_repair_lanes(monkeypatch):
 
 
 @pytest.fixture
-def nobody_has_to_mend(monkeypatch):
+def repair_forbidden(monkeypatch):
     monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 0.5)
-    monkeypatch.setattr(Lanes, "mend", lambda lanes: pytest.fail("it was not woken"))
+    monkeypatch.setattr(Lanes, "mend", lambda lanes: pytest.fail("the wakeup was lost"))
 
 
-@pytest.mark.usefixtures("nobody_has_to_mend")
+@pytest.mark.usefixtures("repair_forbidden")
 @pytest.mark.parametrize("function", [CallerSignal.wait, CallerSignal._sleep])
 def test_set_at_any_point_during_wait_wakes_waiter(function):
     def make():
@@ -452,7 +452,7 @@ def test_set_at_any_point_during_wait_wakes_waiter(function):
     interrupted_at_each_line(function, make)
 
 
-@pytest.mark.usefixtures("nobody_has_to_mend")
+@pytest.mark.usefixtures("repair_forbidden")
 @pytest.mark.parametrize("function", [CallerSignal.set, CallerSignal.wake, Lanes.wake, Lanes.go_on])
 def test_wait_starting_at_any_point_during_set_returns(function):
     def make():
@@ -498,7 +498,7 @@ def test_runtime_tracks_and_hurries_pending_callers():
     runtime, calls = ThreadRuntime(), []
     futures = [ApplyFuture(runtime) for _ in range(3)]
     waiting = [in_thread(future.result) for future in futures]
-    eventually(lambda: all("_wakers" in future.__dict__ for future in futures), "all wait")
+    eventually(lambda: all("_wakers" in future.__dict__ for future in futures), "all waiters are registered")
     assert not runtime.after_callers(called(calls))
     other = runtime.caller_signal()
     in_thread(other.wait)
@@ -513,7 +513,7 @@ def test_runtime_tracks_and_hurries_pending_callers():
     runtime.hurry_callers()
 
     assert [joined() for joined in waiting] == [0, 1, 2]
-    eventually(lambda: calls == ["done"], "the last one says so")
+    eventually(lambda: calls == ["done"], "the callback runs")
 
 
 def test_application_main_thread_bypasses_wakeup_chain():
@@ -540,7 +540,7 @@ def test_runtime_restores_lost_lanes(monkeypatch, is_command):
     lanes = made[0]._lanes
     lanes._free.clear()
     waiting = in_thread(lambda: made[0].wait())
-    eventually(lambda: hasattr(made[0], "_asleep"), "it sleeps")
+    eventually(lambda: hasattr(made[0], "_asleep"), "the waiter is asleep")
     made[0].set()
 
     runtime.look_after_callers()

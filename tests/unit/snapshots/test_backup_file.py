@@ -49,26 +49,26 @@ def test_file_format_is_stable():
 
 
 def test_truncated_or_extended_file_is_rejected():
-    whole = written()
-    for size in range(len(whole)):
+    intact = written()
+    for size in range(len(intact)):
         with pytest.raises(SnapshotFailedError):
-            check_backup(io.BytesIO(whole[:size]))
+            check_backup(io.BytesIO(intact[:size]))
     with pytest.raises(SnapshotFailedError, match="checksum"):
-        check_backup(io.BytesIO(whole + b"\n"))
+        check_backup(io.BytesIO(intact + b"\n"))
 
 
 def test_any_flipped_bit_is_rejected():
-    whole = written()
-    for place in range(len(whole)):
-        damaged = bytearray(whole)
-        damaged[place] ^= 1 << place % 8
+    intact = written()
+    for place in range(len(intact)):
+        corrupted = bytearray(intact)
+        corrupted[place] ^= 1 << place % 8
         with pytest.raises(SnapshotFailedError):
-            check_backup(io.BytesIO(damaged))
+            check_backup(io.BytesIO(corrupted))
 
 
 def test_corrupt_state_fails_before_last_bytes_are_returned():
-    damaged = written(bytes(2_000_000)).replace(b"\0\0crc", b"\0\1crc").replace(b"\0\n", b"\1\n")
-    _, state = read_backup(io.BytesIO(damaged))
+    corrupted = written(bytes(2_000_000)).replace(b"\0\0crc", b"\0\1crc").replace(b"\0\n", b"\1\n")
+    _, state = read_backup(io.BytesIO(corrupted))
 
     read = 0
     with pytest.raises(SnapshotFailedError, match="checksum"):
@@ -144,7 +144,7 @@ def test_a_full_disk_leaves_the_old_file_and_nothing_else(tmp_path, monkeypatch)
     assert os.listdir(tmp_path) == ["backup"]
 
 
-def folders_that_answer(code):
+def failing_sync_directory(code):
     """Return a replacement for ``sync_directory`` that fails with errno ``code``."""
 
     def sync_directory(path):
@@ -155,7 +155,7 @@ def folders_that_answer(code):
 
 def test_backup_succeeds_where_directory_fsync_is_unsupported(tmp_path, monkeypatch):
     """Examples are virtual machine shared folders and older Windows network shares."""
-    monkeypatch.setattr(module, "sync_directory", folders_that_answer(errno.EINVAL))
+    monkeypatch.setattr(module, "sync_directory", failing_sync_directory(errno.EINVAL))
 
     save_backup(META, io.BytesIO(STATE), tmp_path / "backup")
 
@@ -165,7 +165,7 @@ def test_backup_succeeds_where_directory_fsync_is_unsupported(tmp_path, monkeypa
 def test_error_says_file_is_unchanged_only_if_it_is(tmp_path, monkeypatch):
     path = tmp_path / "backup"
     path.write_bytes(b"of yesterday")
-    monkeypatch.setattr(module, "sync_directory", folders_that_answer(errno.EIO))
+    monkeypatch.setattr(module, "sync_directory", failing_sync_directory(errno.EIO))
 
     with pytest.raises(SnapshotFailedError) as failed:
         save_backup(META, io.BytesIO(STATE), path)

@@ -5,9 +5,9 @@ import pytest
 from pyraft.snapshots import _crc64 as module
 from pyraft.snapshots._crc64 import crc64, crc64_by_folding, crc64_by_table, crc64_of_liblzma
 
-WAYS = [crc64, crc64_by_table, crc64_by_folding]
+IMPLEMENTATIONS = [crc64, crc64_by_table, crc64_by_folding]
 if crc64_of_liblzma() is not None:
-    WAYS.append(crc64_of_liblzma())
+    IMPLEMENTATIONS.append(crc64_of_liblzma())
 
 
 def mixed(size):
@@ -15,28 +15,28 @@ def mixed(size):
     return bytes((i * i * 2654435761 >> 7) & 0xFF for i in range(size))
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_checksum_matches_reference_and_go_values(way):
-    assert way(b"123456789", 0) == 0x995DC9BBDF1939FA  # the check value of CRC-64/XZ
-    assert way(b"hello world", 0) == 0x53037ECDEF2352DA  # hashicorp/raft's meta.json: UwN+ze8jUto=
-    assert way(b"", 0) == 0
-    assert way(b"", 12345) == 12345
+@pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
+def test_checksum_matches_reference_and_go_values(implementation):
+    assert implementation(b"123456789", 0) == 0x995DC9BBDF1939FA  # the check value of CRC-64/XZ
+    assert implementation(b"hello world", 0) == 0x53037ECDEF2352DA  # hashicorp/raft's meta.json: UwN+ze8jUto=
+    assert implementation(b"", 0) == 0
+    assert implementation(b"", 12345) == 12345
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
 @pytest.mark.parametrize("size", [1, 897, 898, 899, 900, 1196, 7187, 7188, 7189, 14376, 40_001])
-def test_all_implementations_agree(way, size):
+def test_all_implementations_agree(implementation, size):
     data = mixed(size)
     for before in (0, 1, 2**64 - 1, 0x53037ECDEF2352DA):
-        assert way(data, before) == crc64_by_table(data, before)
+        assert implementation(data, before) == crc64_by_table(data, before)
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_incremental_checksum_equals_one_shot_checksum(way):
+@pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
+def test_incremental_checksum_equals_one_shot_checksum(implementation):
     data = mixed(30_000)
     crc = 0
     for start, end in ((0, 1), (1, 1), (1, 5000), (5000, 29_999), (29_999, 30_000)):
-        crc = way(data[start:end], crc)
+        crc = implementation(data[start:end], crc)
     assert crc == crc64_by_table(data, 0)
 
 

@@ -139,12 +139,12 @@ def test_permission_error_is_not_reported_as_corruption(store, home, monkeypatch
     """This can follow a recovery run as root. An operator who suspects corruption may wipe the only copy."""
     closed, really_open = home / take(store) / file, os.open
 
-    def refuse(path, *args, **kwargs):
+    def deny(path, *args, **kwargs):
         if Path(path) == closed:
             raise PermissionError(errno.EACCES, "Permission denied", str(path))
         return really_open(path, *args, **kwargs)
 
-    monkeypatch.setattr(os, "open", refuse)
+    monkeypatch.setattr(os, "open", deny)
     with pytest.raises(
         StorageError, match=rf"this process needs read and write access.*denied.*{file}"
     ) as caught:
@@ -154,10 +154,10 @@ def test_permission_error_is_not_reported_as_corruption(store, home, monkeypatch
 
 @pytest.mark.parametrize("call", ["open", "listdir", "unlink", "mkdir"])
 def test_permissions_are_checked_at_construction(tmp_path, monkeypatch, call):
-    def refuse(*args, **kwargs):
+    def deny(*args, **kwargs):
         raise PermissionError(errno.EACCES, "Permission denied")
 
-    monkeypatch.setattr(os, call, refuse)
+    monkeypatch.setattr(os, call, deny)
     with pytest.raises(StorageError, match=r"cannot store snapshots in .*snapshots.*Permission denied"):
         FileSnapshotStore(tmp_path)
 
@@ -579,12 +579,12 @@ SIZE = 3 * PIECE_BYTES + 17
 
 
 def flip(place):
-    def damage(path):
+    def corrupt(path):
         data = bytearray(path.read_bytes())
         data[place] ^= 0x10
         path.write_bytes(data)
 
-    return damage
+    return corrupt
 
 
 def overwrite_keeping_the_time(path):
@@ -598,13 +598,13 @@ def extend(path):
         file.write(b"x")
 
 
-DAMAGES = {
+CORRUPTIONS = {
     "one bit at the start": flip(0),
     "one bit in the middle": flip(SIZE // 2),
     "one bit at the end": flip(-1),
-    "one bit, with the time of before": overwrite_keeping_the_time,
-    "cut off by a byte": lambda path: os.truncate(path, SIZE - 1),
-    "cut off at a piece": lambda path: os.truncate(path, PIECE_BYTES),
+    "one bit, mtime preserved": overwrite_keeping_the_time,
+    "truncated by a byte": lambda path: os.truncate(path, SIZE - 1),
+    "truncated at a chunk boundary": lambda path: os.truncate(path, PIECE_BYTES),
     "longer by a byte": extend,
     "empty": lambda path: os.truncate(path, 0),
     "zeros of the right length": lambda path: path.write_bytes(bytes(SIZE)),
@@ -612,13 +612,13 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("was_opened", [False, True], ids=["never opened", "opened before"])
-@pytest.mark.parametrize("damage", DAMAGES.values(), ids=DAMAGES)
-def test_corrupt_state_cannot_be_opened(store, home, damage, was_opened):
+@pytest.mark.parametrize("corrupt", CORRUPTIONS.values(), ids=CORRUPTIONS)
+def test_corrupt_state_cannot_be_opened(store, home, corrupt, was_opened):
     older = take(store, b"older", index=9)
     id = take(store, bytes(range(17)) * (SIZE // 17) + bytes(SIZE % 17))
     if was_opened:
         assert len(read(store, id)) == SIZE
-    damage(home / id / "state.bin")
+    corrupt(home / id / "state.bin")
 
     for _ in range(2):
         with pytest.raises(CorruptStoreError, match=rf"{id}/state\.bin is corrupt: .*backup.*rejoin"):
@@ -627,11 +627,11 @@ def test_corrupt_state_cannot_be_opened(store, home, damage, was_opened):
 
 
 @pytest.mark.parametrize("how", ["whole", "lines", "pieces", "exactly its size", "into a buffer"])
-@pytest.mark.parametrize("damage", DAMAGES.values(), ids=DAMAGES)
-def test_corruption_after_open_is_raised_before_last_byte_is_returned(store, home, damage, how):
+@pytest.mark.parametrize("corrupt", CORRUPTIONS.values(), ids=CORRUPTIONS)
+def test_corruption_after_open_is_raised_before_last_byte_is_returned(store, home, corrupt, how):
     id = take(store, bytes(range(17)) * (SIZE // 17) + bytes(SIZE % 17))
     _, reader = store.open(id)
-    damage(home / id / "state.bin")
+    corrupt(home / id / "state.bin")
 
     given_out = 0
     with pytest.raises(CorruptStoreError, match="is corrupt"), reader:

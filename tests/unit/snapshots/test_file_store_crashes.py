@@ -100,7 +100,7 @@ class Disk:
                 (target / name).write_bytes(self._synced_data.get(child, b""))
 
 
-DISASTERS = (
+FAILURE_MODES = (
     Disk.after_a_crash_of_the_process,
     Disk.after_a_power_cut_that_kept_every_name,
     Disk.after_a_power_cut_that_kept_only_what_was_synced,
@@ -132,7 +132,7 @@ def root(tmp_path):
 @pytest.mark.parametrize(
     ("old", "ending"),
     [((), "close"), ((b"1", b"2"), "close"), ((b"1", b"2"), "cancel")],
-    ids=["the first one", "one that another makes room for", "one that is cancelled"],
+    ids=["first snapshot", "replacing an old snapshot", "canceled snapshot"],
 )
 def test_crash_at_any_step_leaves_only_complete_snapshots(root, tmp_path, monkeypatch, caplog, old, ending):
     store = FileSnapshotStore(root)
@@ -142,25 +142,28 @@ def test_crash_at_any_step_leaves_only_complete_snapshots(root, tmp_path, monkey
     after = [STATE, *before][:2]
     seen, calls = [], []
 
-    def look(disk, call):
+    def check_copies(disk, call):
         calls.append(call)
-        for disaster in DISASTERS:
-            copy = tmp_path / f"{len(calls)}-{disaster.__name__}"
-            disaster(disk, copy)
+        for failure_mode in FAILURE_MODES:
+            copy = tmp_path / f"{len(calls)}-{failure_mode.__name__}"
+            failure_mode(disk, copy)
             found = contents(copy)
-            assert found in ([before, after] if ending == "close" else [before]), (calls, disaster.__name__)
+            assert found in ([before, after] if ending == "close" else [before]), (
+                calls,
+                failure_mode.__name__,
+            )
             seen.append(found)
 
     with monkeypatch.context() as patch:
-        disk = Disk(root, patch, look)
+        disk = Disk(root, patch, check_copies)
         sink = begin(store, index=9)
         sink.write(STATE)
         getattr(sink, ending)()
 
-        for disaster in DISASTERS:  # after the call returns, only one outcome is valid
-            copy = tmp_path / f"end-{disaster.__name__}"
-            disaster(disk, copy)
-            assert contents(copy) == (after if ending == "close" else before), disaster.__name__
+        for failure_mode in FAILURE_MODES:  # after the call returns, only one outcome is valid
+            copy = tmp_path / f"end-{failure_mode.__name__}"
+            failure_mode(disk, copy)
+            assert contents(copy) == (after if ending == "close" else before), failure_mode.__name__
 
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
     assert seen[0] == before
@@ -179,21 +182,21 @@ def test_snapshot_found_at_startup_is_made_durable(root, tmp_path, monkeypatch):
         disk = Disk(root, patch, lambda disk, call: None)
         unfinished.rename(complete)
         assert ids(FileSnapshotStore(root)) == [id]
-        for disaster in DISASTERS:
-            disaster(disk, tmp_path / disaster.__name__)
-            assert contents(tmp_path / disaster.__name__) == [STATE], disaster.__name__
+        for failure_mode in FAILURE_MODES:
+            failure_mode(disk, tmp_path / failure_mode.__name__)
+            assert contents(tmp_path / failure_mode.__name__) == [STATE], failure_mode.__name__
 
 
 def test_store_is_usable_after_crash_during_directory_creation(root, tmp_path, monkeypatch):
     copies = []
 
-    def look(disk, call):
-        for disaster in DISASTERS[:3]:
+    def check_copies(disk, call):
+        for failure_mode in FAILURE_MODES[:3]:
             copies.append(tmp_path / str(len(copies)))
-            disaster(disk, copies[-1])
+            failure_mode(disk, copies[-1])
 
     with monkeypatch.context() as patch:
-        disk = Disk(root, patch, look)
+        disk = Disk(root, patch, check_copies)
         store = FileSnapshotStore(root / "deep" / "down")
         id = take(store)
         synced = tmp_path / "synced"
@@ -211,14 +214,14 @@ def test_snapshot_survives_crash_during_leftover_removal(root, tmp_path, monkeyp
     unfinished.write(STATE)
     count = 0
 
-    def look(disk, call):
+    def check_copies(disk, call):
         nonlocal count
-        for disaster in DISASTERS:
+        for failure_mode in FAILURE_MODES:
             count += 1
-            disaster(disk, tmp_path / str(count))
+            failure_mode(disk, tmp_path / str(count))
             assert contents(tmp_path / str(count)) == [b"kept"]
 
     with monkeypatch.context() as patch:
-        Disk(root, patch, look)
+        Disk(root, patch, check_copies)
         FileSnapshotStore(root)
     assert count > 6

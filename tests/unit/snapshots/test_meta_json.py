@@ -73,17 +73,17 @@ def test_flipped_bit_never_decodes_to_different_meta():
     servers = (Server("n1", "10.0.0.1:7000"), Server("n2", "10.0.0.2:7000", Suffrage.NONVOTER))
     meta = SnapshotMeta("3-10-1795188631124", 10, 3, Configuration(servers), 2, 11)
     written = encode_meta(meta, 0x53037ECDEF2352DA)
-    refused = 0
+    rejected = 0
 
     for place in range(8 * len(written)):
-        damaged = bytearray(written)
-        damaged[place // 8] ^= 1 << place % 8
+        corrupted = bytearray(written)
+        corrupted[place // 8] ^= 1 << place % 8
         try:
-            assert decode_meta(bytes(damaged)) == (meta, 0x53037ECDEF2352DA)
+            assert decode_meta(bytes(corrupted)) == (meta, 0x53037ECDEF2352DA)
         except ValueError:
-            refused += 1
+            rejected += 1
 
-    assert refused > 0.9 * 8 * len(written)  # the other bits are in the checksum's key name
+    assert rejected > 0.9 * 8 * len(written)  # the other bits are in the checksum's key name
 
 
 def test_manual_edit_is_rejected_with_advice():
@@ -124,12 +124,12 @@ def test_unknown_keys_are_ignored():
     assert decoded(Comment="taken before the upgrade") == decoded()
 
 
-DAMAGED = {
-    "a version of the future": {"Version": 2},
+INVALID_FIELDS = {
+    "a future version": {"Version": 2},
     "a negative version": {"Version": -1},
-    "a version that is no number": {"Version": "1"},
+    "a non-numeric version": {"Version": "1"},
     "no id": {"ID": ...},
-    "an id that is no text": {"ID": 7},
+    "a non-string id": {"ID": 7},
     "no index": {"Index": ...},
     "a negative index": {"Index": -1},
     "an index beyond 64 bits": {"Index": 2**64},
@@ -140,19 +140,17 @@ DAMAGED = {
     "a term that is null": {"Term": None},
     "no configuration": {"Configuration": ...},
     "a configuration that is a list": {"Configuration": []},
-    "servers that are no list": {"Configuration": {"Servers": {"n1": "a1"}}},
-    "a server that is no object": {"Configuration": {"Servers": ["n1"]}},
+    "servers that are not a list": {"Configuration": {"Servers": {"n1": "a1"}}},
+    "a server that is not an object": {"Configuration": {"Servers": ["n1"]}},
     "a server without address": {"Configuration": {"Servers": [{"Suffrage": 0, "ID": "n1"}]}},
-    "a suffrage that nobody knows": {
-        "Configuration": {"Servers": [{"Suffrage": 3, "ID": "n1", "Address": "a1"}]}
-    },
-    "a configuration whose servers are called otherwise": {"Configuration": {"Sdrvers": []}},
+    "an unknown suffrage": {"Configuration": {"Servers": [{"Suffrage": 3, "ID": "n1", "Address": "a1"}]}},
+    "a misspelled Servers key": {"Configuration": {"Sdrvers": []}},
     "a configuration and no version": {"Version": ...},
     "a voter that lost its vote": {
         "Configuration": {"Servers": [{"Suffrage": 1, "ID": "n1", "Address": "a1"}]}
     },
-    "another index than its id says": {"Index": 11},
-    "another term than its id says": {"Term": 2},
+    "an index that differs from the id": {"Index": 11},
+    "a term that differs from the id": {"Term": 2},
     "a server twice": {
         "Configuration": {
             "Servers": [
@@ -168,26 +166,26 @@ DAMAGED = {
     "a size beyond 63 bits": {"Size": 2**63},
     "a size that is text": {"Size": "11"},
     "no checksum": {"CRC": ...},
-    "a checksum that is null, as Go begins": {"CRC": None},
-    "a checksum that is no base64": {"CRC": "UwN+ze8jUto"},
+    "a null checksum, as in an unfinished Go snapshot": {"CRC": None},
+    "a checksum that is not base64": {"CRC": "UwN+ze8jUto"},
     "a checksum with foreign characters": {"CRC": "UwN+ze8jUto=\n!"},
     "a checksum of 32 bits": {"CRC": "UwN+zQ=="},
     "version 0 without peers": {"Version": 0, "Peers": ...},
-    "version 0 with peers that are no msgpack": {"Version": 0, "Peers": "wQ=="},
+    "version 0 with peers that are not msgpack": {"Version": 0, "Peers": "wQ=="},
     "version 0 with peers that are numbers": {"Version": 0, "Peers": "kQE="},
     "version 0 with peers cut off": {"Version": 0, "Peers": "kqJh"},
-    "version 0 with peers that are no text": {"Version": 0, "Peers": "kaH/"},
+    "version 0 with peers that are not UTF-8": {"Version": 0, "Peers": "kaH/"},
 }
 
 
-@pytest.mark.parametrize("changes", DAMAGED.values(), ids=DAMAGED)
+@pytest.mark.parametrize("changes", INVALID_FIELDS.values(), ids=INVALID_FIELDS)
 def test_invalid_field_is_rejected(changes):
     with pytest.raises(ValueError, match=r"^.{10,}"):
         decoded(**changes)
 
 
 GOOD = json.dumps(fields()).encode()
-NO_JSON = {
+MALFORMED = {
     "nothing": b"",
     "zeros, as after a power cut": bytes(300),
     "a list": b"[]",
@@ -201,7 +199,7 @@ NO_JSON = {
 } | {f"cut off after {size} bytes": GOOD[:size] for size in range(1, len(GOOD), 7)}
 
 
-@pytest.mark.parametrize("data", NO_JSON.values(), ids=NO_JSON)
+@pytest.mark.parametrize("data", MALFORMED.values(), ids=MALFORMED)
 def test_malformed_file_is_rejected(data):
     with pytest.raises(ValueError):
         decode_meta(data)

@@ -26,9 +26,9 @@ def test_command_encoding_is_stable(command):
 
 
 BAD_CALLS = {
-    "no text": lambda: commands.write({b"a": b"1"}),
-    "no key": lambda: commands.write({"": b"1"}),
-    "half a character": lambda: commands.write({"\ud800": b"1"}),
+    "bytes as key": lambda: commands.write({b"a": b"1"}),
+    "empty key": lambda: commands.write({"": b"1"}),
+    "lone surrogate": lambda: commands.write({"\ud800": b"1"}),
     "a key too long": lambda: commands.write({"ü" * 513: b"1"}),
     "a text as value": lambda: commands.write({"a": "1"}),
     "a key as keys": lambda: commands.write(deletes="abc"),
@@ -36,11 +36,11 @@ BAD_CALLS = {
     "deleted twice": lambda: commands.write({}, ["a", "a"]),
     "an expected value": lambda: commands.write({"a": b""}, expect={"a": b"1"}),
     "a negative revision": lambda: commands.write({"a": b""}, expect={"a": -1}),
-    "a revision beyond all": lambda: commands.write({"a": b""}, expect={"a": 1 << 64}),
+    "a revision beyond 64 bits": lambda: commands.write({"a": b""}, expect={"a": 1 << 64}),
     "a number with thousands of digits": lambda: commands.add("a", 10**5000),
-    "half a number": lambda: commands.add("a", 0.5),
+    "a float": lambda: commands.add("a", 0.5),
     "true as a number": lambda: commands.add("a", True),
-    "slots without end": lambda: commands.take("a", 1 << 40),
+    "too many slots": lambda: commands.take("a", 1 << 40),
     "a long note": lambda: commands.take("a", 1, b"x" * 2000),
     "no ticket": lambda: commands.back("a", 0),
     "pairs": lambda: commands.write([("a", b"1")]),

@@ -407,7 +407,7 @@ def test_self_referential_state_is_rejected():
         one.snapshot()
 
 
-class Odds(Replicated):
+class UnusualAttributes(Replicated):
     """A state machine that keeps state in slots and class attributes as well as in ``__dict__``."""
 
     __slots__ = ("slot",)
@@ -434,35 +434,35 @@ class Odds(Replicated):
         """Do nothing. An instance attribute shadows this method."""
 
 
-def look_at(odds):
-    return read_answer(answer_query(odds, encode_call(Odds.look)))
+def read_state(odds):
+    return read_answer(answer_query(odds, encode_call(UnusualAttributes.look)))
 
 
 def test_slots_and_class_attributes_are_part_of_state(monkeypatch):
-    monkeypatch.setattr(Odds, "of_class", [])  # as in a fresh process
-    one = Odds()
-    apply(one, encode_call(Odds.change, "pen"))
-    before, there = state_of(one), look_at(one)
-    apply(one, encode_call(Odds.change, "done"))
-    after, then = state_of(one), look_at(one)
+    monkeypatch.setattr(UnusualAttributes, "of_class", [])  # as in a fresh process
+    one = UnusualAttributes()
+    apply(one, encode_call(UnusualAttributes.change, "pen"))
+    before, there = state_of(one), read_state(one)
+    apply(one, encode_call(UnusualAttributes.change, "done"))
+    after, then = state_of(one), read_state(one)
     assert there == [["pen"], ["pen"], {"tea": 2}, "pen", "first"]
     assert then == [["pen", "done"], ["pen", "done"], {"tea": 2}, "done", None]
 
-    monkeypatch.setattr(Odds, "of_class", [])
-    monkeypatch.setattr(Odds, "prices", {"tea": 3})  # a new version changed the class attribute
-    other = Odds()
+    monkeypatch.setattr(UnusualAttributes, "of_class", [])
+    monkeypatch.setattr(UnusualAttributes, "prices", {"tea": 3})  # a new version changed the class attribute
+    other = UnusualAttributes()
     other.restore(io.BytesIO(after))
-    assert look_at(other) == [*then[:2], {"tea": 3}, *then[3:]]
+    assert read_state(other) == [*then[:2], {"tea": 3}, *then[3:]]
     assert state_of(other) == after
     other.restore(io.BytesIO(before))
-    assert look_at(other) == [*there[:2], {"tea": 3}, *there[3:]]
+    assert read_state(other) == [*there[:2], {"tea": 3}, *there[3:]]
 
 
 def test_restore_reverts_changes_to_class_attributes(monkeypatch):
-    monkeypatch.setattr(Odds, "of_class", [])
-    one = Odds()
+    monkeypatch.setattr(UnusualAttributes, "of_class", [])
+    one = UnusualAttributes()
     empty = state_of(one)
-    apply(one, encode_call(Odds.change, "pen"))
+    apply(one, encode_call(UnusualAttributes.change, "pen"))
 
     one.restore(io.BytesIO(empty))
 

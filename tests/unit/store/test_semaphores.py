@@ -200,7 +200,7 @@ class Model:
             place, content, attempt = min(self.queue)
             self.queue.remove((place, content, attempt))
             self.lent[self.line.pop(0)] = (place, content, attempt, index)
-            assert self.token.get(place, 0) < index, "the tokens of an item grow"
+            assert self.token.get(place, 0) < index, "the fencing tokens of an item must increase"
             self.token[place] = index
 
     def end(self, name, ticket, is_done):

@@ -440,11 +440,11 @@ def test_truncated_snapshot_is_rejected():
     cluster = Cluster(make_ledger())
     session = cluster.ask(open_session(10))
     cluster.ask(do(session, 1, 1), b"a")
-    whole = state_of(cluster.fsm)
+    intact = state_of(cluster.fsm)
 
     for length in (18, 20, 30, 44):
         with pytest.raises(CorruptStoreError):
-            make_ledger().restore(io.BytesIO(whole[:length]))
+            make_ledger().restore(io.BytesIO(intact[:length]))
 
 
 # ── conformance ──

@@ -148,14 +148,14 @@ def test_full_store_rejects_only_writes_that_grow_it():
     assert store.sizes().bytes == 0
 
 
-class Follower:
+class Watcher:
     """A client-side replica built from the change feed."""
 
     def __init__(self, prefix, most_bytes):
         self.prefix, self.most_bytes, self.cursor = prefix, most_bytes, None
         self.table, self.restarts = {}, 0
 
-    def look(self, store):
+    def poll(self, store):
         while (changes := store.changes(self.cursor, self.prefix, self.most_bytes)) is not None:
             assert self.cursor is None or changes.index > self.cursor
             self.cursor = changes.index
@@ -171,7 +171,7 @@ class Follower:
 def test_watcher_converges_for_any_history_buffer_size(recent_bytes):
     rng = random.Random(recent_bytes)
     stores = [Store(recent_bytes=recent_bytes), Store(recent_bytes=recent_bytes // 2)]
-    followers = [Follower(prefix, size) for prefix in ("", "a", "nobody") for size in (0, 500, 1 << 20)]
+    watchers = [Watcher(prefix, size) for prefix in ("", "a", "nobody") for size in (0, 500, 1 << 20)]
     for index in range(1, 1000):
         keys = rng.sample([first + second for first in "abc" for second in "0123456789"], 4)
         command = write(dict.fromkeys(keys[:3], b"%d" % index), keys[3:])
@@ -179,15 +179,15 @@ def test_watcher_converges_for_any_history_buffer_size(recent_bytes):
             feed(store, command, first=index)
         if rng.random() < 0.01:
             stores[0].restore(io.BytesIO(state_of(stores[0])))
-        for follower in followers:
+        for watcher in watchers:
             if rng.random() < 0.1:
-                follower.look(rng.choice(stores))
+                watcher.poll(rng.choice(stores))
 
-    for follower in followers:
-        follower.look(stores[0])
-        wanted = {entry.key: entry for entry in stores[0].page(follower.prefix).entries}
-        assert follower.table == wanted
-    assert (followers[0].restarts > 100) == (recent_bytes < 1000)
+    for watcher in watchers:
+        watcher.poll(stores[0])
+        wanted = {entry.key: entry for entry in stores[0].page(watcher.prefix).entries}
+        assert watcher.table == wanted
+    assert (watchers[0].restarts > 100) == (recent_bytes < 1000)
 
 
 def test_lagging_member_returns_no_changes_for_newer_cursor():
@@ -200,31 +200,31 @@ def test_lagging_member_returns_no_changes_for_newer_cursor():
 
 
 def test_watcher_is_reset_after_restore_of_older_state():
-    store, before, since = Store(), Follower("", 1 << 20), Follower("", 1 << 20)
+    store, before, since = Store(), Watcher("", 1 << 20), Watcher("", 1 << 20)
     feed(store, write({"a": b"old"}), first=4)
     backup = state_of(store)
     feed(store, write({"a": b"new", "b": b"new"}), first=5)
-    before.look(store)
+    before.poll(store)
 
     store.restore(io.BytesIO(backup))
-    since.look(store)
+    since.poll(store)
     feed(store, write({"c": b"later"}), first=9)
-    for follower in (before, since):
-        follower.look(store)
-        assert {key: entry.value for key, entry in follower.table.items()} == {"a": b"old", "c": b"later"}
+    for watcher in (before, since):
+        watcher.poll(store)
+        assert {key: entry.value for key, entry in watcher.table.items()} == {"a": b"old", "c": b"later"}
     assert (before.restarts, since.restarts) == (2, 1)
 
 
 def test_watcher_is_reset_after_restore_without_later_writes():
-    store, follower = Store(), Follower("", 1 << 20)
+    store, watcher = Store(), Watcher("", 1 << 20)
     feed(store, write({"a": b"old"}), first=4)
     backup = state_of(store)
     feed(store, write({"a": b"new"}), first=5)
-    follower.look(store)
+    watcher.poll(store)
 
     store.restore(io.BytesIO(backup))
-    assert not store.reaches(follower.cursor)
-    changes = store.changes(follower.cursor)
+    assert not store.reaches(watcher.cursor)
+    changes = store.changes(watcher.cursor)
     assert changes.is_whole
     assert (changes.puts["a"].value, changes.index) == (b"old", 4)
     assert store.changes(changes.index) is None
@@ -233,27 +233,27 @@ def test_watcher_is_reset_after_restore_without_later_writes():
 
 def test_watcher_behind_restored_snapshot_gets_full_state():
     """This happens when a watch's member restarts or installs a snapshot and no write follows."""
-    store, restored, follower = Store(), Store(), Follower("", 1 << 20)
+    store, restored, watcher = Store(), Store(), Watcher("", 1 << 20)
     feed(store, write({"a": b"1", "b": b"1"}), first=1)
-    follower.look(store)
+    watcher.poll(store)
     feed(store, write({"a": b"2"}, ["b"]), first=2)
 
     restored.restore(io.BytesIO(state_of(store)))
-    follower.look(restored)
-    assert {key: entry.value for key, entry in follower.table.items()} == {"a": b"2"}
+    watcher.poll(restored)
+    assert {key: entry.value for key, entry in watcher.table.items()} == {"a": b"2"}
 
 
 def test_subscribers_are_notified_and_their_errors_are_only_logged(caplog):
-    store, heard = Store(), []
+    store, notified = Store(), []
     store.subscribe(lambda: 1 / 0)
-    cancel = store.subscribe(lambda: heard.append(store.index))
+    cancel = store.subscribe(lambda: notified.append(store.index))
 
     feed(store, write({"a": b"1"}), write({"a": b"2"}), first=1)
     store.restore(io.BytesIO(state_of(store)))
     cancel()
     feed(store, write({"a": b"3"}), first=3)
 
-    assert heard == [2, 2]
+    assert notified == [2, 2]
     assert "ZeroDivisionError" in caplog.text
 
 
@@ -269,29 +269,29 @@ def test_subscription_is_not_lost_during_concurrent_unsubscribes():
     sys.setswitchinterval(1e-6)
     try:
         other.start()
-        heard = []
+        notified = []
         for number in range(500):
-            store.subscribe(lambda number=number: heard.append(number))
+            store.subscribe(lambda number=number: notified.append(number))
     finally:
         is_over.set()
         other.join()
         sys.setswitchinterval(switch)
     feed(store, write({"a": b"1"}), first=1)
-    assert heard == [*range(500)]
+    assert notified == [*range(500)]
 
 
 def test_corrupt_snapshot_is_rejected_and_state_is_unchanged():
     store = Store()
     feed(store, *EVERYTHING, first=3)
-    whole, entries = state_of(store), store.page().entries
+    intact, entries = state_of(store), store.page().entries
 
     for broken in (
         b"",
         b"{}",
-        whole[:-1],
-        whole[:200],
-        whole + b"\x01",
-        whole.replace(b"many/1", b"\xff\xff\xff\xff/1"),
+        intact[:-1],
+        intact[:200],
+        intact + b"\x01",
+        intact.replace(b"many/1", b"\xff\xff\xff\xff/1"),
     ):
         with pytest.raises(CorruptStoreError):
             store.restore(io.BytesIO(broken))

@@ -52,13 +52,13 @@ FREE_BYTES = 512 * 1024
 TIMES_INPUT = 64
 """Additional memory allowed per input byte."""
 HANG_SECONDS = 120.0
-INPUTS_BETWEEN_SIGNS_OF_LIFE = 1000
-_MEMORY_EVERY = 64
+WATCHDOG_INTERVAL = 1000
+_TRACE_INTERVAL = 64
 """Sampling interval for tracing allocations, which is slow."""
 
 HEADER = RpcHeader("n1", "10.0.0.1:7000")
 CONFIGURATION = Configuration((Server("n1", "a:1"), Server("n2", "b:2", Suffrage.NONVOTER)))
-OURS = [
+PYRAFT_REQUESTS = [
     StandingRequest(HEADER),
     ReadIndexRequest(HEADER),
     TimeoutNowRequest(HEADER, 7),
@@ -71,7 +71,7 @@ OURS = [
     AskRequest(HEADER, "n2", b"a question"),
     AppendEntriesRequest(HEADER, 3, lineage=b"a name", lease=1),
 ]
-OUR_ANSWERS = [
+PYRAFT_RESPONSES = [
     StandingResponse(HEADER, 7, 9, CONFIGURATION),
     ReadIndexResponse(HEADER, 7, 9),
     AppendEntriesResponse(HEADER, 7, 9, False, True, 8, 6),
@@ -176,7 +176,7 @@ def _answers(call: tcp_codec.Call, data: bytes) -> object:
     count = 0
     while reader.begin():
         count += 1
-        assert count <= len(data), "more answers than bytes"
+        assert count <= len(data), "more responses than bytes"
         answer = tcp_codec.read_answer(reader, call)
         if not isinstance(answer, str):
             tcp_codec.encode_answer(call, answer)
@@ -200,14 +200,16 @@ def msgpack_decoders() -> dict[str, Decode]:
 
 # ── inputs ──
 
-_TELLING_BYTES = bytes.fromhex(
+_INTERESTING_BYTES = bytes.fromhex(
     "00 01 02 0a 12 1a 32 3a 52 7f 80 8f 90 9f a0 bf c0 c1 c2 c4 c7 c9 ca cb cc cf"
 )
-_TELLING_BYTES += bytes.fromhex("d0 d3 d4 d8 d9 da db dc dd de df e0 fe ff")
-_TELLING_LENGTHS = [bytes.fromhex(h) for h in ("ffffffff", "7fffffff", "80000000", "00100000", "ffffffff07")]
+_INTERESTING_BYTES += bytes.fromhex("d0 d3 d4 d8 d9 da db dc dd de df e0 fe ff")
+_INTERESTING_LENGTHS = [
+    bytes.fromhex(h) for h in ("ffffffff", "7fffffff", "80000000", "00100000", "ffffffff07")
+]
 
 
-def damage(rng: random.Random, data: bytes, others: list[bytes]) -> bytes:
+def mutate(rng: random.Random, data: bytes, others: list[bytes]) -> bytes:
     """Return ``data`` with one to eight random mutations."""
     out = bytearray(data)
     for _ in range(rng.choice((1, 1, 1, 2, 3, 8))):
@@ -216,7 +218,7 @@ def damage(rng: random.Random, data: bytes, others: list[bytes]) -> bytes:
             case 0 if at < len(out):
                 out[at] ^= 1 << rng.randrange(8)
             case 1 if at < len(out):
-                out[at] = rng.choice(_TELLING_BYTES)
+                out[at] = rng.choice(_INTERESTING_BYTES)
             case 2:
                 del out[at : at + rng.randint(1, 8)]
             case 3:
@@ -226,7 +228,7 @@ def damage(rng: random.Random, data: bytes, others: list[bytes]) -> bytes:
             case 5:
                 del out[at:]
             case 6:
-                out[at : at + 4] = rng.choice(_TELLING_LENGTHS)
+                out[at : at + 4] = rng.choice(_INTERESTING_LENGTHS)
             case _:
                 other = rng.choice(others)
                 out[at:] = other[rng.randrange(len(other) + 1) :]
@@ -314,7 +316,7 @@ def _msgpack_stream(rng: random.Random) -> bytes:
 def _repeated(rng: random.Random, grow: Callable[[random.Random], bytes]) -> bytes:
     """Return a small value repeated many times, which stresses memory use."""
     piece = rng.choice(
-        (grow(rng), rng.randbytes(rng.randint(1, 3)), bytes((rng.choice(_TELLING_BYTES),)) * 2)
+        (grow(rng), rng.randbytes(rng.randint(1, 3)), bytes((rng.choice(_INTERESTING_BYTES),)) * 2)
     )
     times = rng.randint(1, 65536 // max(len(piece), 16))
     return rng.randbytes(rng.randrange(4)) + (piece or b"\x90") * times
@@ -339,13 +341,13 @@ class Target:
         luck = rng.random()
         if luck < 0.6:
             good = rng.choice(self._own_seeds[name] if rng.random() < 0.8 else self._seeds)
-            return name, damage(rng, good * rng.choice((1, 1, 3)), self._seeds)
+            return name, mutate(rng, good * rng.choice((1, 1, 3)), self._seeds)
         if luck < 0.85:
             return name, self._grow(rng)
         if luck < 0.86:
             return name, _repeated(rng, self._grow)
         if luck < 0.93:
-            return name, damage(rng, self._grow(rng), self._seeds)
+            return name, mutate(rng, self._grow(rng), self._seeds)
         return name, rng.randbytes(rng.randrange(200))
 
 
@@ -362,11 +364,15 @@ def _seeds_for(decoder: str, seeds: dict[str, bytes]) -> list[bytes]:
 def targets() -> dict[str, Target]:
     grpc, tcp = golden("grpc"), golden("tcp")
     grpc["append_entries_pipeline_request"] = grpc["append_entries_request"]
-    for request in OURS:
+    for request in PYRAFT_REQUESTS:
         name = type(request).__name__.removesuffix("Request") + "_ours_request"
         grpc[name.lower()] = grpc_codec.METHODS[type(request)].encode_request(request)
         tcp[name.lower()] = tcp_codec.encode_request(request)
-    for request, answer in zip((OURS[0], OURS[1], OURS[3], OURS[6], OURS[5]), OUR_ANSWERS, strict=True):
+    for request, answer in zip(
+        (PYRAFT_REQUESTS[0], PYRAFT_REQUESTS[1], PYRAFT_REQUESTS[3], PYRAFT_REQUESTS[6], PYRAFT_REQUESTS[5]),
+        PYRAFT_RESPONSES,
+        strict=True,
+    ):
         name = type(request).__name__.removesuffix("Request") + "_ours_response"
         grpc[name.lower()] = grpc_codec.METHODS[type(request)].encode_response(answer)
         tcp[name.lower()] = tcp_codec.encode_answer(tcp_codec.call_of(request), answer)
@@ -415,11 +421,11 @@ def run(target: Target, seed: int, first: int, inputs: int) -> Counter[str]:
     """
     outcomes: Counter[str] = Counter()
     for number in range(first, first + inputs):
-        if number % INPUTS_BETWEEN_SIGNS_OF_LIFE == 0 and HANG_SECONDS:
+        if number % WATCHDOG_INTERVAL == 0 and HANG_SECONDS:
             faulthandler.dump_traceback_later(HANG_SECONDS, exit=True)
         name, data = target.make(seed, number)
         try:
-            outcomes[feed(target.decoders[name], data, number % _MEMORY_EVERY == 0)] += 1
+            outcomes[feed(target.decoders[name], data, number % _TRACE_INTERVAL == 0)] += 1
         except Broken as broken:
             raise Broken(f"seed {seed}, input {number}, {name}: {broken}\n{data.hex()}") from broken.__cause__
     faulthandler.cancel_dump_traceback_later()

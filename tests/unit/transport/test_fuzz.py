@@ -22,11 +22,11 @@ def test_fuzzed_inputs_raise_only_raft_errors(name, monkeypatch):
     outcomes = fuzz.run(fuzz.targets()[name], seed=1, first=0, inputs=6000)
 
     assert sum(outcomes.values()) == 6000
-    assert outcomes["read"] > 500, "the inputs should not be so damaged that nothing is ever read"
+    assert outcomes["read"] > 500, "some inputs must decode successfully"
 
 
-def a_decoder_that(does):
-    return fuzz.Target({"it": does}, {"it": b"good"}, fuzz.protobuf_value)
+def target_for(decode_input):
+    return fuzz.Target({"it": decode_input}, {"it": b"good"}, fuzz.protobuf_value)
 
 
 def leak(data):
@@ -34,7 +34,7 @@ def leak(data):
 
 
 @pytest.mark.parametrize(
-    ("does", "says"),
+    ("decode_input", "message"),
     [
         (lambda data: {}[data], "input 0, it: KeyError"),
         (lambda data: data.decode(), "UnicodeDecodeError"),
@@ -42,9 +42,9 @@ def leak(data):
         (lambda data: fuzz._again(len, lambda n: b"x" * (n + 1), data), "AssertionError"),
     ],
 )
-def test_fuzzer_detects_faulty_decoder(does, says):
-    with pytest.raises(fuzz.Broken, match=says):
-        fuzz.run(a_decoder_that(does), seed=0, first=0, inputs=200)
+def test_fuzzer_detects_faulty_decoder(decode_input, message):
+    with pytest.raises(fuzz.Broken, match=message):
+        fuzz.run(target_for(decode_input), seed=0, first=0, inputs=200)
 
 
 def test_input_is_reproducible_from_its_number():

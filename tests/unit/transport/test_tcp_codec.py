@@ -47,7 +47,7 @@ GOLDEN = {
 }
 
 LEADER, FOLLOWER = RpcHeader("n1", "127.0.0.1:9001"), RpcHeader("n2", "127.0.0.1:9002")
-NOBODY = RpcHeader("", "", 0)
+EMPTY_HEADER = RpcHeader("", "", 0)
 LARGEST = 2**64 - 1
 APPENDED_AT = 1_714_979_289_123_456_789  # 2024-05-06 07:08:09.123456789 UTC
 HELLO = Log(7, 2, LogType.COMMAND, b"hello", appended_at=APPENDED_AT)
@@ -74,7 +74,7 @@ RESPONSES = {
     ),
     "requestvote": (REQUESTS["requestvote"], RequestVoteResponse(FOLLOWER, 3, True)),
     "requestprevote": (REQUESTS["requestprevote"], RequestPreVoteResponse(FOLLOWER, 3, True)),
-    "timeoutnow": (REQUESTS["timeoutnow"], TimeoutNowResponse(NOBODY)),
+    "timeoutnow": (REQUESTS["timeoutnow"], TimeoutNowResponse(EMPTY_HEADER)),
 }
 SNAPSHOT = InstallSnapshotRequest(
     LEADER, 2, 10, 2, Configuration((Server("n1", "a1"),)), 1, len(b"hello world")
@@ -152,7 +152,7 @@ def test_snapshot_request_matches_go_and_leaves_data_in_stream():
         assert msgpack_requests.size_of_snapshot(fields) == 11
         assert not msgpack_requests.takes_early_answer(fields)
         assert stream.raw(100) == (b"hello world" if step == 1000 else b"")
-    response = InstallSnapshotResponse(NOBODY, 2, True)
+    response = InstallSnapshotResponse(EMPTY_HEADER, 2, True)
     assert wire.encode_answer(wire.INSTALL_SNAPSHOT, response) == GOLDEN["installsnapshot_response"]
     assert read_answer(GOLDEN["installsnapshot_response"], SNAPSHOT) == response
 
@@ -258,7 +258,7 @@ EVERY_REQUEST = [
     InstallSnapshotRequest(LEADER, 1, 12, 1, Configuration((Server("a1", "a1"),)), 12, 128, 0),
     AskRequest(LEADER, "é", b"\x00\xff" * 40_000),
 ]
-EVERY_ANSWER = [
+EVERY_RESPONSE = [
     (
         EVERY_REQUEST[0],
         AppendEntriesResponse(FOLLOWER, LARGEST, 2**63, False, True, 2**62, 2**61, True, 2**60),
@@ -284,7 +284,7 @@ def test_every_request_field_round_trips(request_, step):
     assert stream.message_bytes == len(data)
 
 
-@pytest.mark.parametrize(("request_", "answer"), EVERY_ANSWER, ids=lambda one: type(one).__name__)
+@pytest.mark.parametrize(("request_", "answer"), EVERY_RESPONSE, ids=lambda one: type(one).__name__)
 def test_every_response_field_round_trips(request_, answer):
     data = wire.encode_answer(wire.call_of(request_), answer)
     assert read_answer(data, request_, 13) == answer
@@ -329,7 +329,7 @@ def test_other_msgpack_encodings_are_accepted():
     assert read(b"\x04" + msgpack.packb(texts, use_bin_type=True)) == expected
     in_order = [3, b"n1", b"127.0.0.1:9001", 3, 10, 2]
     assert read(b"\x04" + msgpack.packb(in_order)) == expected
-    assert read(b"\x04\x80") == RequestPreVoteRequest(NOBODY, 0, 0, 0)
+    assert read(b"\x04\x80") == RequestPreVoteRequest(EMPTY_HEADER, 0, 0, 0)
 
 
 def test_structs_as_arrays_are_understood():
@@ -354,12 +354,12 @@ BAD_FIELDS = {
     "true for a number": {"Term": True},
     "text for a number": {"Term": "7"},
     "a number for text": {"ID": 7},
-    "an id that is no text": {"ID": b"\xff"},
-    "a version that is none": {"ProtocolVersion": "3"},
+    "a non-string id": {"ID": b"\xff"},
+    "a non-numeric version": {"ProtocolVersion": "3"},
     "an entry of an unknown type": {"Entries": [{"Type": 9}]},
     "a number for data": {"Entries": [{"Data": 7}]},
     "a number for a time": {"Entries": [{"AppendedAt": 7}]},
-    "fifteen bytes that are no time": {"Entries": [{"AppendedAt": b"x" * 15}]},
+    "an invalid 15-byte time": {"Entries": [{"AppendedAt": b"x" * 15}]},
 }
 
 
@@ -368,9 +368,9 @@ def test_invalid_field_fails_request_but_stream_continues(fields):
     following = wire.encode_request(REQUESTS["timeoutnow"])
     stream = reader(b"\x00" + msgpack.packb(fields, use_bin_type=False) + following)
     call, got = wire.read_request(stream)
-    with pytest.raises(TransportError) as refused:
+    with pytest.raises(TransportError) as raised:
         call.decode_request(got)
-    assert not isinstance(refused.value, tcp_reader.MalformedError)
+    assert not isinstance(raised.value, tcp_reader.MalformedError)
     stream.begin()
     call, got = wire.read_request(stream)
     assert call.decode_request(got) == REQUESTS["timeoutnow"]
@@ -386,15 +386,15 @@ GARBAGE = {
     "nil": b"\x01\xc0",
     "nil entries": b"\x00\xc0",
     "a reserved byte": b"\x01\xc1",
-    "a map of four thousand million": b"\x00\xdf\xff\xff\xff\xff",
-    "an array of four thousand million": b"\x01\xdd\xff\xff\xff\xff",
-    "an entry of four thousand million": b"\x00\x81\xa7Entries\x91\xdd\xff\xff\xff\xff",
+    "a map of four billion items": b"\x00\xdf\xff\xff\xff\xff",
+    "an array of four billion items": b"\x01\xdd\xff\xff\xff\xff",
+    "an entry of four billion fields": b"\x00\x81\xa7Entries\x91\xdd\xff\xff\xff\xff",
     "a map for entries": b"\x00\x81\xa7Entries\x81\x01\x01",
     "a number for entries": b"\x00\x81\xa7Entries\x07",
     "numbers for keys": b"\x01\x81\x01\x01",
     "arrays for keys": b"\x01\x81\x90\x01",
-    "a deep nest": b"\x01" + b"\x91" * 5000,
-    "a time that is none": b"\x01\x81\xa1x\xc7\x0d\xff" + bytes(13),
+    "deep nesting": b"\x01" + b"\x91" * 5000,
+    "an invalid time": b"\x01\x81\xa1x\xc7\x0d\xff" + bytes(13),
 }
 
 

@@ -35,7 +35,7 @@ ENTRIES = st.builds(
 )
 
 
-def by_the_library(request):
+def packed_by_msgpack(request):
     header = request.header
     entries = [
         {
@@ -66,7 +66,7 @@ def by_the_library(request):
 def test_batch_encoding_matches_msgpack(entries, number, name):
     request = AppendEntriesRequest(RpcHeader(name, name), number, number, number, entries, number)
 
-    assert tcp_codec.encode_request(request) == by_the_library(request)
+    assert tcp_codec.encode_request(request) == packed_by_msgpack(request)
 
 
 def test_encoding_of_consecutive_commands_matches_msgpack():
@@ -77,7 +77,7 @@ def test_encoding_of_consecutive_commands_matches_msgpack():
     ]
     request = AppendEntriesRequest(RpcHeader("n1", "127.0.0.1:1"), 3, 65_529, 3, entries, 65_529)
 
-    assert tcp_codec.encode_request(request) == by_the_library(request)
+    assert tcp_codec.encode_request(request) == packed_by_msgpack(request)
 
 
 def test_headers_match_msgpack():
@@ -108,24 +108,24 @@ def reader_of(data, step):
     return tcp_reader.MessageReader(lambda _: pieces.pop() if pieces else b"")
 
 
-def everything_in(data, step):
+def decode_all(data, step):
     """Return everything that a server decodes from ``data``, up to the first fatal error."""
     reader = reader_of(data, step)
-    heard = []
+    decoded = []
     try:
         while reader.begin():
             call, fields = tcp_codec.read_request(reader)
-            heard.append((call.name, reader.message_bytes))
+            decoded.append((call.name, reader.message_bytes))
             try:
                 request = call.decode_request(fields)
             except RaftError as error:
-                heard.append(type(error))
+                decoded.append(type(error))
             else:
                 encoded = [log.encoded for log in getattr(request, "entries", ())]
-                heard.append((request, encoded))
+                decoded.append((request, encoded))
     except RaftError as error:
-        heard.append(type(error))
-    return heard
+        decoded.append(type(error))
+    return decoded
 
 
 RUNS = st.one_of(
@@ -146,13 +146,13 @@ STEPS = st.sampled_from([1, 7, 100, 4096, 1 << 20])
 
 @given(RUNS, STEPS)
 def test_batch_encoded_by_msgpack_is_decoded(entries, step):
-    data = by_the_library(append(entries))
+    data = packed_by_msgpack(append(entries))
     step = max(step, len(data) // 5000)
 
-    heard = everything_in(data * 2, step)
+    decoded = decode_all(data * 2, step)
 
     encoded = [log.encoded for log in entries]
-    assert heard == [("AppendEntries", len(data)), (append(entries), encoded)] * 2
+    assert decoded == [("AppendEntries", len(data)), (append(entries), encoded)] * 2
 
 
 @replaces_a_part
@@ -160,17 +160,17 @@ def test_batch_encoded_by_msgpack_is_decoded(entries, step):
 def test_most_commands_in_batch_use_fast_path(first, monkeypatch):
     """Otherwise the other tests in this file would not exercise the fast path."""
     entries = run_of([16] * 3000, first)
-    short_cuts = []
+    fast_path_entries = []
 
     def counted(*arguments):
         logs, used = unpack_commands(*arguments)
-        short_cuts.extend(logs)
+        fast_path_entries.extend(logs)
         return logs, used
 
     monkeypatch.setattr(tcp_reader, "unpack_commands", counted)
-    everything_in(by_the_library(append(entries)), 64 * 1024)
+    decode_all(packed_by_msgpack(append(entries)), 64 * 1024)
 
-    assert len(short_cuts) > 2980
+    assert len(fast_path_entries) > 2980
 
 
 @pytest.mark.parametrize(
@@ -183,16 +183,16 @@ def test_fast_and_slow_paths_agree_on_corrupt_input(lengths, first, monkeypatch)
     for at in range(len(data)):
         for change in (1, 0x10, 0x60, 0x80):
             damaged.append(data[:at] + bytes((data[at] ^ change,)) + data[at + 1 :] + data)
-    short = [everything_in(each, 1 << 20) for each in damaged]
+    short = [decode_all(each, 1 << 20) for each in damaged]
     monkeypatch.setattr(tcp_reader, "unpack_commands", lambda *_: ([], 0))
 
-    assert [everything_in(each, 1 << 20) for each in damaged] == short
+    assert [decode_all(each, 1 << 20) for each in damaged] == short
 
 
 def test_negative_term_is_rejected():
     data = tcp_codec.encode_request(append(run_of([16] * 9))).replace(b"\xa4Term\x03", b"\xa4Term\xff")
 
-    assert everything_in(data, 1 << 20) == [("AppendEntries", len(data)), TransportError]
+    assert decode_all(data, 1 << 20) == [("AppendEntries", len(data)), TransportError]
 
 
 def in_one_block(entries):

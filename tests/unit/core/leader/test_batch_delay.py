@@ -43,15 +43,15 @@ class Inbox:
 
 
 class Steps:
-    """A leader whose peers never respond. ``are_coming`` is whether woken callers are still pending."""
+    """A leader whose peers never respond. ``callers_pending`` is whether woken callers are still pending."""
 
     def __init__(self):
         self.node = server("1", term=1)
         self.runtime = self.node.runtime
-        self.are_coming = True
+        self.callers_pending = True
         self.asked = 0
         self.hurried_at = []
-        self.come = None  # the callback to run once all callers have woken
+        self.on_callers_ready = None  # the callback to run once all callers have woken
         self.runtime.after_callers = self.after_callers
         self.runtime.hurry_callers = lambda: self.hurried_at.append(self.runtime.at)
         self.node.inbox = self.inbox = self.node.proposals.channel._inbox = Inbox(self.runtime)
@@ -59,14 +59,14 @@ class Steps:
         self.node.snapshots = None
         self.leader = Leader(self.node)
         self.leader._begin()
-        self.meet()
+        self.record_contact()
 
     def after_callers(self, call):
         self.asked += 1
-        self.come = call
-        return self.are_coming
+        self.on_callers_ready = call
+        return self.callers_pending
 
-    def meet(self):
+    def record_contact(self):
         """Record contact with every voter so that the quorum check passes."""
         for session in self.leader._leadership.sessions.values():
             session.contact = self.runtime.at
@@ -100,7 +100,7 @@ def test_proposals_during_delay_form_one_batch_without_wakeups():
 
     s.serve(
         lambda: s.put(b"1"),
-        lambda: (s.put(b"2", b"3"), seen.append((list(s.inbox.events), s.batches)), s.come()),
+        lambda: (s.put(b"2", b"3"), seen.append((list(s.inbox.events), s.batches)), s.on_callers_ready()),
     )
 
     assert seen == [([], [])]
@@ -110,7 +110,7 @@ def test_proposals_during_delay_form_one_batch_without_wakeups():
 
 def test_leader_appends_immediately_when_no_callers_are_pending():
     s = Steps()
-    s.are_coming = False
+    s.callers_pending = False
 
     s.serve(lambda: s.put(b"1"), lambda: s.put(b"2"))
 
@@ -156,7 +156,7 @@ def test_consecutive_delays_do_not_postpone_other_timers():
     def later():
         s.runtime.at += 0.8 * LONGEST_WAIT_FOR_CALLERS
 
-    waits = [lambda: s.put(b"1"), lambda: (later(), s.come())] * 30
+    waits = [lambda: s.put(b"1"), lambda: (later(), s.on_callers_ready())] * 30
     s.serve(*waits)
 
     assert len(s.batches) == 30
@@ -178,12 +178,12 @@ def test_consecutive_delays_do_not_postpone_other_timers():
 def test_callers_are_hurried_when_slow_relative_to_their_number(seconds, count, is_slow):
     s = Steps()
 
-    def come():
+    def on_callers_ready():
         s.put(*[b"x"] * (count - 1))
         s.runtime.at += seconds
-        s.come()
+        s.on_callers_ready()
 
-    s.serve(lambda: s.put(b"x"), come)
+    s.serve(lambda: s.put(b"x"), on_callers_ready)
 
     assert bool(s.hurried_at) == is_slow
     assert [len(batch) for batch in s.batches] == [count]
@@ -192,7 +192,13 @@ def test_callers_are_hurried_when_slow_relative_to_their_number(seconds, count, 
 def test_only_a_new_command_starts_the_next_delay():
     s = Steps()
 
-    s.serve(lambda: s.put(b"1"), lambda: s.come(), lambda: s.put(b"2"), lambda: s.put(b"3"), lambda: s.come())
+    s.serve(
+        lambda: s.put(b"1"),
+        lambda: s.on_callers_ready(),
+        lambda: s.put(b"2"),
+        lambda: s.put(b"3"),
+        lambda: s.on_callers_ready(),
+    )
 
     assert s.batches == [[b"1"], [b"2", b"3"]]
     assert s.asked == 2
@@ -239,7 +245,7 @@ def test_caller_blocked_on_full_queue_ends_the_delay():
 
     def one_more():
         joined.append(in_thread(lambda: s.put(b"late")))
-        eventually(lambda: s.inbox.events, "it insists")
+        eventually(lambda: s.inbox.events, "the leader is notified")
 
     s.serve(one_more, lambda: joined[0]())
 
@@ -249,11 +255,11 @@ def test_caller_blocked_on_full_queue_ends_the_delay():
 
 def test_transfer_rejects_queued_proposals_when_the_delay_ends():
     s = Steps()
-    handed_over = RaftFuture(s.runtime)
+    transfer = RaftFuture(s.runtime)
 
     s.serve(
         lambda: s.put(b"1"),
-        lambda: s.inbox.put(TransferRequested(handed_over, None, None)),
+        lambda: s.inbox.put(TransferRequested(transfer, None, None)),
         nothing,
         lambda: s.put(b"2"),
     )
@@ -311,7 +317,7 @@ def test_leader_steps_down_when_write_after_delay_stalls():
     def slowly(commit):
         write(commit)
         s.runtime.at += s.node.config.election_timeout
-        s.meet()
+        s.record_contact()
 
     s.node.state.log.write_staged = slowly
 
@@ -325,7 +331,7 @@ def test_leader_steps_down_when_write_after_delay_stalls():
 
 
 @pytest.fixture
-def nobody_looks_for_itself(monkeypatch):
+def no_fallback_polling(monkeypatch):
     monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 10 * PATIENCE)
 
 
@@ -334,7 +340,7 @@ def lose_lanes(raft):
     raft._runtime._lanes._free.clear()
 
 
-@pytest.mark.usefixtures("nobody_looks_for_itself")
+@pytest.mark.usefixtures("no_fallback_polling")
 def test_all_applies_complete_despite_lost_wakeup_lane():
     with stage(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=0.2) as s:
         s.make_it_lead()
@@ -345,17 +351,17 @@ def test_all_applies_complete_despite_lost_wakeup_lane():
         assert [joined() for joined in answers] == [b"C%d" % n for n in range(40)]
 
 
-@pytest.mark.usefixtures("nobody_looks_for_itself")
+@pytest.mark.usefixtures("no_fallback_polling")
 def test_barrier_completes_despite_lost_wakeup_lane(monkeypatch):
     asleep = []
     sleep = CallerSignal._sleep
     monkeypatch.setattr(CallerSignal, "_sleep", lambda self, left: asleep.append(self) or sleep(self, left))
     with stage(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=0.2) as s:
         s.make_it_lead()
-        eventually(lambda: s.raft.commit_index == s.raft.last_index, "its term is settled")
+        eventually(lambda: s.raft.commit_index == s.raft.last_index, "the no-op is committed")
         s.s2.holds_appends = s.s3.holds_appends = True
         answer = in_thread(lambda: s.raft.barrier().result())
-        eventually(lambda: asleep, "it sleeps")
+        eventually(lambda: asleep, "the waiter is asleep")
         lose_lanes(s.raft)
 
         s.s2.let_go()
@@ -363,7 +369,7 @@ def test_barrier_completes_despite_lost_wakeup_lane(monkeypatch):
         assert answer() == s.raft.last_index
 
 
-@pytest.mark.usefixtures("nobody_looks_for_itself")
+@pytest.mark.usefixtures("no_fallback_polling")
 def test_shutdown_fails_all_callers_despite_lost_wakeup_lane():
     with stage() as s:
         s.make_it_lead()

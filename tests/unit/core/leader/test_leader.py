@@ -58,7 +58,7 @@ def test_command_does_not_commit_until_quorum_has_it():
         before = s.raft.commit_index
 
         future = s.raft.apply(b"b")
-        eventually(lambda: s.s2.held and s.s3.held, "both followers have been asked")
+        eventually(lambda: s.s2.held and s.s3.held, "both followers received the request")
         assert s.raft.commit_index == before
         assert not future.done()
 
@@ -185,8 +185,8 @@ def test_inflight_commands_have_unknown_outcome_after_step_down():
 def test_queued_commands_are_rejected_as_not_applied_after_step_down():
     # The log is as far ahead of the FSM as allowed, so these commands stay queued until the leader steps
     # down. The long timeouts rule out an election, so only the step-down can reject them.
-    patient = dict(heartbeat_timeout=60.0, election_timeout=60.0, leader_lease_timeout=60.0)
-    with stage(max_uncommitted_entries=1, max_append_entries=1, **patient) as s:
+    long_timeouts = dict(heartbeat_timeout=60.0, election_timeout=60.0, leader_lease_timeout=60.0)
+    with stage(max_uncommitted_entries=1, max_append_entries=1, **long_timeouts) as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
         s.s2.holds_appends = s.s3.holds_appends = True
@@ -346,14 +346,14 @@ def test_leader_steps_down_after_its_first_write_stalls():
 def test_leader_stops_heartbeats_while_checksum_write_stalls():
     steps = Steps()
     node, sessions = steps.node, steps.leader._leadership.sessions.values()
-    state, patience = node.state, node.config.election_timeout
+    state, timeout = node.state, node.config.election_timeout
     state.remembers_at = state.commit_index + 1  # normally once every 65,536 entries
     may_send = []
     store = state._stable.set
 
     def stall(key, value):
-        node.runtime.at += patience
-        may_send.extend(session.may_send(node.runtime.now(), patience) for session in sessions)
+        node.runtime.at += timeout
+        may_send.extend(session.may_send(node.runtime.now(), timeout) for session in sessions)
         store(key, value)
 
     state._stable.set = stall
@@ -361,7 +361,7 @@ def test_leader_stops_heartbeats_while_checksum_write_stalls():
     steps.commit()
 
     assert may_send == [False, False]
-    assert all(session.may_send(node.runtime.now(), patience) for session in sessions)
+    assert all(session.may_send(node.runtime.now(), timeout) for session in sessions)
 
 
 # -- TimeoutNow --
@@ -374,13 +374,13 @@ def test_timeout_now_starts_election_without_pre_vote():
         assert [r.leadership_transfer for r in s.s3.received(RequestVoteRequest)] == [True]
 
 
-@pytest.mark.parametrize("who", ["s3", "s9"], ids=["another member", "a stranger"])
-def test_timeout_now_from_non_leader_is_rejected(who):
+@pytest.mark.parametrize("sender", ["s3", "s9"], ids=["another member", "a non-member"])
+def test_timeout_now_from_non_leader_is_rejected(sender):
     with stage() as s:
         s.s2.sends(append_request(2, leader="s2"))
 
         with pytest.raises(TransportError, match="s1 rejected TimeoutNow"):
-            s.s2.sends(TimeoutNowRequest(RpcHeader(who, who)))
+            s.s2.sends(TimeoutNowRequest(RpcHeader(sender, sender)))
         s.s2.sends(append_request(2, leader="s2"))  # handled after the TimeoutNow
 
         assert s.raft.state is RaftState.FOLLOWER

@@ -47,7 +47,7 @@ def test_membership_change_during_transfer_is_rejected_immediately():
     assert "s9" not in steps.members
 
 
-@pytest.mark.parametrize("ending", ["the target cannot be told", "it takes too long"])
+@pytest.mark.parametrize("ending", ["TimeoutNow fails", "the transfer times out"])
 def test_change_queued_before_transfer_proceeds_when_transfer_fails(ending):
     steps = Steps()
     steps.change(Change.ADD_NONVOTER, "s8")  # not committed yet
@@ -56,10 +56,10 @@ def test_change_queued_before_transfer_proceeds_when_transfer_fails(ending):
     steps.commit()
     assert "s9" not in steps.members
 
-    if ending == "it takes too long":
+    if ending == "the transfer times out":
         steps.pass_time(A_LONG_TIME)
     else:
-        steps.serve(TransferAnswered(transfer, TransportError("nobody serves there")))
+        steps.serve(TransferAnswered(transfer, TransportError("connection refused")))
 
     assert "s9" in steps.members
     assert isinstance(steps.error_of(transfer), TransferFailedError)

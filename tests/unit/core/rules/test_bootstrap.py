@@ -14,69 +14,69 @@ from pyraft.core.rules.bootstrap import (
 )
 from tests.support.nodes import server
 
-OURS = Configuration.of_voters({"n1": "127.0.0.1:1", "n2": "b:1", "n3": "c:1"})
+LOCAL = Configuration.of_voters({"n1": "127.0.0.1:1", "n2": "b:1", "n3": "c:1"})
 
 
-def but(**changed):
+def changed_configuration(**changed):
     """Return the local configuration with changed addresses. None removes a server."""
-    members = {server.id: server.address for server in OURS.servers} | changed
+    members = {server.id: server.address for server in LOCAL.servers} | changed
     return Configuration.of_voters({id: address for id, address in members.items() if address})
 
 
 @pytest.mark.parametrize(
-    ("theirs", "says"),
+    ("theirs", "expected"),
     [
-        (but(n3=None), "'n3' is missing there"),
-        (but(n4="d:1"), "'n4' is missing here"),
-        (but(n3=None, n4="c:1"), "'n3' is missing there; 'n4' is missing here"),
-        (but(n2="b.new:1"), "'n2' is at 'b.new:1' there and at 'b:1' here"),
+        (changed_configuration(n3=None), "'n3' is missing there"),
+        (changed_configuration(n4="d:1"), "'n4' is missing here"),
+        (changed_configuration(n3=None, n4="c:1"), "'n3' is missing there; 'n4' is missing here"),
+        (changed_configuration(n2="b.new:1"), "'n2' is at 'b.new:1' there and at 'b:1' here"),
         (
-            but(n1="localhost:1"),
+            changed_configuration(n1="localhost:1"),
             "'n1' is at 'localhost:1' there and at '127.0.0.1:1' here (both are loopback addresses",
         ),
         (
-            but(n1="[::1]:1"),
+            changed_configuration(n1="[::1]:1"),
             "'n1' is at '[::1]:1' there and at '127.0.0.1:1' here (both are loopback addresses",
         ),
         (
-            Configuration((*OURS.servers[:2], Server("n3", "c:1", Suffrage.NONVOTER))),
+            Configuration((*LOCAL.servers[:2], Server("n3", "c:1", Suffrage.NONVOTER))),
             "'n3' is a nonvoter there and a voter here",
         ),
     ],
 )
-def test_mismatch_message_names_each_difference_and_both_configurations(theirs, says):
-    text = difference(OURS, "n2", theirs)
-    assert says in text
-    for members in (OURS, theirs):
+def test_mismatch_message_names_each_difference_and_both_configurations(theirs, expected):
+    text = difference(LOCAL, "n2", theirs)
+    assert expected in text
+    for members in (LOCAL, theirs):
         assert all(f"{server.id!r}: {server.address!r}" in text for server in members.servers)
 
 
 def test_server_order_is_not_a_mismatch():
-    theirs = Configuration(reversed(OURS.servers))
-    assert difference(OURS, "n2", theirs) is None
-    assert in_order(theirs) == OURS
+    theirs = Configuration(reversed(LOCAL.servers))
+    assert difference(LOCAL, "n2", theirs) is None
+    assert in_order(theirs) == LOCAL
 
 
 def test_peer_with_unknown_or_equal_configuration_does_not_disagree():
     for silent in (
         Standing(0, 0),
         Standing(1, None),
-        Standing(0, 0, first_members=OURS),
-        Standing(1, 1, OURS),
+        Standing(0, 0, first_members=LOCAL),
+        Standing(1, 1, LOCAL),
     ):
-        assert disagreement(OURS, "n2", silent) is None
+        assert disagreement(LOCAL, "n2", silent) is None
 
 
 def test_logged_configuration_is_compared_unless_cluster_is_already_running():
-    assert disagreement(OURS, "n2", Standing(1, 1, but(n3=None)))
-    assert disagreement(OURS, "n2", Standing(0, 0, first_members=but(n3=None)))
-    assert disagreement(OURS, "n2", Standing(2, 2, but(n3=None))) is None
+    assert disagreement(LOCAL, "n2", Standing(1, 1, changed_configuration(n3=None)))
+    assert disagreement(LOCAL, "n2", Standing(0, 0, first_members=changed_configuration(n3=None)))
+    assert disagreement(LOCAL, "n2", Standing(2, 2, changed_configuration(n3=None))) is None
     assert cluster_exists([Standing(0, 0), Standing(2, 2)])
 
 
 def test_server_is_non_member_only_if_no_member_lists_it():
-    without, with_it = Standing(2, 5, but(n1=None)), Standing(2, 6, OURS)
-    assert is_outsider("n1", [without, Standing(0, 0, first_members=OURS)])
+    without, with_it = Standing(2, 5, changed_configuration(n1=None)), Standing(2, 6, LOCAL)
+    assert is_outsider("n1", [without, Standing(0, 0, first_members=LOCAL)])
     assert not is_outsider("n1", [without, with_it])
     assert not is_outsider("n1", [Standing(5, None)])  # a Go server does not report its configuration
     assert not is_outsider("n1", [])

@@ -33,82 +33,82 @@ def test_discovery_contacts_every_other_voter(n):
 
 def test_discovery_includes_voters_reported_by_peers():
     listed = members("s1", "s2", "s3")
-    told = Standing(4, 90, members("s1", "s2", "s3", "s4"))
+    reported = Standing(4, 90, members("s1", "s2", "s3", "s4"))
 
-    assert voters_to_hear("s1", listed, [Standing(4, 80, listed), told]).keys() == {"s2", "s3", "s4"}
+    assert voters_to_hear("s1", listed, [Standing(4, 80, listed), reported]).keys() == {"s2", "s3", "s4"}
 
 
 def test_voter_with_changed_address_is_probed_at_both_addresses():
-    told = Standing(4, 90, members("s1", "s2", at="-new"))
+    reported = Standing(4, 90, members("s1", "s2", at="-new"))
 
-    assert voters_to_hear("s1", members("s1", "s2"), [told]) == {"s2": {"s2", "s2-new"}}
+    assert voters_to_hear("s1", members("s1", "s2"), [reported]) == {"s2": {"s2", "s2-new"}}
 
 
 def test_discovery_skips_nonvoters():
-    told = Standing(4, 90, Configuration((Server("s9", "s9", Suffrage.NONVOTER),)))
+    reported = Standing(4, 90, Configuration((Server("s9", "s9", Suffrage.NONVOTER),)))
 
-    assert voters_to_hear("s1", members("s1", "s2"), [told]).keys() == {"s2"}
+    assert voters_to_hear("s1", members("s1", "s2"), [reported]).keys() == {"s2"}
 
 
 def test_responses_from_one_member_of_every_quorum_are_not_enough():
     # Leader y has entry 100, which x acknowledged before it was wiped. z, w and v end at 99. They intersect
     # every quorum, yet none of them knows about x's acknowledgment.
-    ballot, _ = arrives(Standing(5, 99), Standing(5, 99), Standing(5, 99))
+    ballot, _ = discover(Standing(5, 99), Standing(5, 99), Standing(5, 99))
     without_y = is_grown_up(ballot.newborn, LogPosition(5, 99), LogPosition(5, 100))
-    ballot, _ = arrives(Standing(5, 99), Standing(5, 99), Standing(5, 99), Standing(5, 100))
+    ballot, _ = discover(Standing(5, 99), Standing(5, 99), Standing(5, 99), Standing(5, 100))
     with_y = is_grown_up(ballot.newborn, LogPosition(5, 99), LogPosition(5, 100))
 
     assert (without_y, with_y) == (True, False)
 
 
-def arrives(*heard, own=Ballot()):  # noqa: B008  (a value)
+def discover(*heard, own=Ballot()):  # noqa: B008  (a value)
     standings = {f"s{n}": standing for n, standing in enumerate(heard, 2)}
     return ballot_on_arrival(own, "s1", standings)
 
 
 def test_cluster_is_new_when_all_peers_are_empty():
-    assert arrives(Standing(0, 0), Standing(0, 0)) == (Ballot(1, "s1"), True)
+    assert discover(Standing(0, 0), Standing(0, 0)) == (Ballot(1, "s1"), True)
 
 
 def test_cluster_is_new_when_peers_have_only_bootstrap_entry():
-    assert arrives(Standing(1, 1), Standing(0, 0)) == (Ballot(1, "s1"), True)
+    assert discover(Standing(1, 1), Standing(0, 0)) == (Ballot(1, "s1"), True)
 
 
 def test_vote_in_highest_reported_term_is_treated_as_already_cast():
     # A candidate campaigned in term 7, possibly with this server's vote, but no entry has been appended yet.
-    ballot, is_new = arrives(Standing(1, 1), Standing(7, 1))
+    ballot, is_new = discover(Standing(1, 1), Standing(7, 1))
 
     assert is_new
     assert ballot == Ballot(7, "s1")
 
 
 def test_catch_up_target_is_set_when_peer_is_past_bootstrap_entry():
-    ballot, is_new = arrives(Standing(3, 40), Standing(4, 12))
+    ballot, is_new = discover(Standing(3, 40), Standing(4, 12))
 
     assert not is_new
     assert ballot == Ballot(4, "s1", Newborn(term=4, target=40))
 
 
 def test_term_of_peer_with_unknown_last_index_shows_past_elections():
-    assert arrives(Standing(1, None), Standing(0, None)) == (Ballot(1, "s1"), True)
-    assert arrives(Standing(3, None), Standing(3, 9)) == (
+    assert discover(Standing(1, None), Standing(0, None)) == (Ballot(1, "s1"), True)
+    assert discover(Standing(3, None), Standing(3, 9)) == (
         Ballot(3, "s1", Newborn(3, UNKNOWN_TARGET)),
         False,
     )
 
 
 def test_single_server_bootstraps_immediately():
-    assert arrives() == (Ballot(1, "s1"), True)
+    assert discover() == (Ballot(1, "s1"), True)
 
 
 def test_discovery_never_lowers_the_term():
-    ballot, _ = arrives(Standing(3, 9), own=Ballot(8))
+    ballot, _ = discover(Standing(3, 9), own=Ballot(8))
 
     assert ballot.term == 8
 
 
 @pytest.mark.parametrize(
-    ("held", "grown_up"),
+    ("held", "caught_up"),
     [
         (LogPosition(4, 39), False),
         (LogPosition(4, 40), True),
@@ -121,42 +121,50 @@ def test_discovery_never_lowers_the_term():
         "one short of the target",
         "at the target",
         "past it",
-        "an entry of a term that began after it came",
+        "an entry of a later term",
         "an entry of an older term",
         "an entry of an older term at the target: another may have been acknowledged there",
     ],
 )
-def test_catch_up_depends_on_term_and_index_of_committed_entry(held, grown_up):
-    assert is_grown_up(Newborn(4, 40), committed=held, last=LogPosition(9, 99)) is grown_up
+def test_catch_up_depends_on_term_and_index_of_committed_entry(held, caught_up):
+    assert is_grown_up(Newborn(4, 40), committed=held, last=LogPosition(9, 99)) is caught_up
 
 
 @pytest.mark.parametrize(
-    ("last", "grown_up"),
+    ("last", "caught_up"),
     [(LogPosition(3, 29), False), (LogPosition(3, 30), True), (LogPosition(4, 7), True)],
-    ids=["one short of it", "there", "in a later term"],
+    ids=["one short of the target", "there", "in a later term"],
 )
-def test_joining_server_may_campaign_once_its_own_log_would_get_its_vote(last, grown_up):
+def test_joining_server_may_campaign_once_its_own_log_would_get_its_vote(last, caught_up):
     newborn = Newborn(4, 40, LogPosition(3, 30))
 
-    assert newborn.may_vote_for(last) is grown_up
-    assert is_grown_up(newborn, committed=LogPosition(1, 1), last=last) is grown_up
+    assert newborn.may_vote_for(last) is caught_up
+    assert is_grown_up(newborn, committed=LogPosition(1, 1), last=last) is caught_up
 
 
 @pytest.mark.parametrize(
     ("ballot", "committed", "waits"),
     [
         pytest.param(
-            Ballot(4, "s1", Newborn(4, 40)), LogPosition(4, 12), True, id="an entry of its term is here"
+            Ballot(4, "s1", Newborn(4, 40)), LogPosition(4, 12), True, id="committed in the target term"
         ),
-        pytest.param(Ballot(4, "s1", Newborn(4, 40)), LogPosition(3, 11), False, id="none is yet"),
+        pytest.param(
+            Ballot(4, "s1", Newborn(4, 40)), LogPosition(3, 11), False, id="not committed in the target term"
+        ),
         pytest.param(Ballot(5, None, Newborn(4, 40)), LogPosition(4, 12), False, id="a later term has begun"),
         pytest.param(
-            Ballot(4, "s1", Newborn(4, UNKNOWN_TARGET)), LogPosition(4, 12), False, id="Go cannot say"
+            Ballot(4, "s1", Newborn(4, UNKNOWN_TARGET)),
+            LogPosition(4, 12),
+            False,
+            id="unknown target from a Go peer",
         ),
         pytest.param(
-            Ballot(4, None, Newborn(4, 40, LogPosition(4, 40))), LogPosition(4, 12), False, id="it joins"
+            Ballot(4, None, Newborn(4, 40, LogPosition(4, 40))),
+            LogPosition(4, 12),
+            False,
+            id="joining server",
         ),
-        pytest.param(Ballot(4), LogPosition(4, 12), False, id="it votes"),
+        pytest.param(Ballot(4), LogPosition(4, 12), False, id="already caught up"),
     ],
 )
 def test_target_is_refreshed_only_after_commit_in_the_target_term(ballot, committed, waits):
@@ -166,14 +174,14 @@ def test_target_is_refreshed_only_after_commit_in_the_target_term(ballot, commit
 @pytest.mark.parametrize(
     ("leader", "target"),
     [
-        pytest.param(Standing(4, 12), 12, id="it has what is committed here"),
+        pytest.param(Standing(4, 12), 12, id="leader at the local commit index"),
         pytest.param(Standing(4, 13), 13, id="one more"),
         pytest.param(Standing(4, 90), 40, id="more than could have been acknowledged"),
         pytest.param(Standing(4, 11), 40, id="less than is committed"),
-        pytest.param(Standing(0, 0), 40, id="it was wiped"),
-        pytest.param(Standing(5, 12), 40, id="another leader may have cut its log"),
-        pytest.param(Standing(3, 20), 40, id="it said so before it led"),
-        pytest.param(Standing(4, None), 40, id="it cannot say"),
+        pytest.param(Standing(0, 0), 40, id="leader was wiped"),
+        pytest.param(Standing(5, 12), 40, id="log may have been truncated in a later term"),
+        pytest.param(Standing(3, 20), 40, id="response from an earlier term"),
+        pytest.param(Standing(4, None), 40, id="unknown last index"),
     ],
 )
 def test_catch_up_target_is_bounded_by_leaders_last_index(leader, target):
@@ -194,8 +202,8 @@ NEW = Ballot(3, "s2")
     ids=[
         "a new cluster",
         "a leader that has committed in its term",
-        "one that has just been elected",
-        "one that does not know its commit index",
+        "a newly elected leader",
+        "a leader without a commit index",
     ],
 )
 def test_pristine_server_targets_leaders_commit_index(leader, commit, prev, expected):
@@ -222,9 +230,9 @@ def test_rejection_does_not_change_target_of_lagging_or_wiped_server():
 
 def test_joining_server_votes_only_for_candidates_that_reach_its_target():
     ballot = Ballot(4, None, Newborn(3, 40, LogPosition(2, 60)))
-    nobody_known = Configuration()
+    empty_configuration = Configuration()
 
     for last, granted in ((LogPosition(2, 59), False), (LogPosition(2, 60), True), (LogPosition(3, 1), True)):
-        after = decide_vote(ballot, LogPosition(0, 0), nobody_known, "s3", 4, last)
+        after = decide_vote(ballot, LogPosition(0, 0), empty_configuration, "s3", 4, last)
         assert grants(after, "s3", 4) is granted
-        assert would_vote(ballot, LogPosition(0, 0), nobody_known, "s3", 5, last) is granted
+        assert would_vote(ballot, LogPosition(0, 0), empty_configuration, "s3", 5, last) is granted

@@ -31,7 +31,7 @@ def written(logs, sizes=(1,)):
     return log
 
 
-def differ(ours, theirs):
+def divergence(ours, theirs):
     """Return the contradiction, if any, between ``ours`` and the checkpoints at the end of ``theirs``."""
     lineage = decode_lineage(theirs.checksum.lineage(theirs.last))
     return contradiction(ours.checksum.since, lambda mark: ours.mark_at(mark.entry), lineage)
@@ -60,15 +60,15 @@ def test_checksum_covers_entry_content_but_not_timestamp(change):
     other = [*logs[:2], changed(logs[2], **change), logs[3]]
     later = [Log(log.index, log.term, log.type, log.data, log.extensions, 1_700_000_000) for log in logs]
 
-    assert differ(written(logs), written(other)).entry == 3
-    assert differ(written(logs), written(later)) is None
+    assert divergence(written(logs), written(other)).entry == 3
+    assert divergence(written(logs), written(later)) is None
 
 
 def test_checksum_covers_entry_boundaries():
     def pair(one, two):
         return written([Log(1, 1, LogType.COMMAND, one), Log(2, 1, LogType.COMMAND, two)])
 
-    assert differ(pair(b"ab", b"c"), pair(b"a", b"bc"))
+    assert divergence(pair(b"ab", b"c"), pair(b"a", b"bc"))
 
 
 def test_figure_7_logs_are_not_reported_as_diverged():
@@ -76,7 +76,7 @@ def test_figure_7_logs_are_not_reported_as_diverged():
     drawn = ["1114455666", "111445566", "1114", "11144556666", "111445566677", "1114444", "11122233333"]
     logs = [written(entries(each)) for each in drawn]
 
-    assert not any(differ(one, other) for one in logs for other in logs)
+    assert not any(divergence(one, other) for one in logs for other in logs)
 
 
 def test_checksum_of_initial_configuration_ignores_order_and_addresses():
@@ -85,8 +85,8 @@ def test_checksum_of_initial_configuration_ignores_order_and_addresses():
 
     one = first(Server("n1", "localhost:1"), Server("n2", "b:1"))
 
-    assert differ(one, first(Server("n2", "b:1"), Server("n1", "127.0.0.1:1"))) is None
-    assert differ(one, first(Server("n1", "localhost:1"), Server("n3", "b:1")))
+    assert divergence(one, first(Server("n2", "b:1"), Server("n1", "127.0.0.1:1"))) is None
+    assert divergence(one, first(Server("n1", "localhost:1"), Server("n3", "b:1")))
 
 
 def test_replaced_suffix_does_not_affect_checksum():
@@ -95,7 +95,7 @@ def test_replaced_suffix_does_not_affect_checksum():
     log.replace_suffix(entries("333", 3))
 
     assert log.checksum.at(5) == written(entries("11333")).checksum.at(5)
-    assert differ(log, written(entries("11333444"))) is None
+    assert divergence(log, written(entries("11333444"))) is None
 
 
 def test_checksum_survives_restart_with_and_without_snapshot():
@@ -118,10 +118,10 @@ def test_same_index_in_different_history_is_distinguished():
     """A member that lost its last entries continued in a new term and passed their indexes."""
     logs = entries("11122222")
     known = written(logs)
-    anew = written([*logs[:6], *entries("11122233333")[6:]])
+    diverged = written([*logs[:6], *entries("11122233333")[6:]])
 
     assert [
-        known.checksum.history_at(index) == anew.checksum.history_at(index) for index in (0, 1, 6, 7, 8)
+        known.checksum.history_at(index) == diverged.checksum.history_at(index) for index in (0, 1, 6, 7, 8)
     ] == [
         True,
         True,
@@ -142,7 +142,7 @@ def test_log_from_older_version_starts_checksum_at_snapshot_without_divergence()
     old = NodeLog(store, LogPosition(logs[199].term, 200))
 
     assert old.checksum.since == 200
-    assert differ(old, whole) is None and differ(whole, old) is None
+    assert divergence(old, whole) is None and divergence(whole, old) is None
     old.checksum.take_over(old.last, whole.checksum.lineage(old.last))
     assert old.checksum.since == 0 and old.checksum.at(320) == whole.checksum.at(320)
 
@@ -182,7 +182,7 @@ def test_malformed_checksum_data_is_ignored(data):
 def test_empty_log_has_no_checksum_and_never_diverges():
     log = NodeLog(InmemStore())
 
-    assert log.checksum.name(START_OF_LOG) == b"" and differ(log, written(entries("12"))) is None
+    assert log.checksum.name(START_OF_LOG) == b"" and divergence(log, written(entries("12"))) is None
 
 
 def test_restart_reads_log_only_from_last_saved_checksum(monkeypatch):
@@ -264,7 +264,7 @@ def at_line(number, work, meanwhile):
     return next(lines) > number
 
 
-@pytest.mark.skipif(is_compiled(), reason="compiled code does not say when a line begins")
+@pytest.mark.skipif(is_compiled(), reason="compiled code emits no line trace events")
 @pytest.mark.parametrize("held", ["snapshot", "main"])
 def test_snapshot_never_mixes_own_and_adopted_checksums(held):
     """After a mix of the two, the server would treat its own cluster as foreign on the next start."""
@@ -272,14 +272,14 @@ def test_snapshot_never_mixes_own_and_adopted_checksums(held):
     end, theirs = LogPosition(1, 40), written(logs).checksum
 
     def described_with_a_switch_at(line):
-        ours, said = RunningChecksum(lambda first, last, size: logs[first - 1 : last]), []
+        ours, results = RunningChecksum(lambda first, last, size: logs[first - 1 : last]), []
         ours.begin(LogPosition(1, 20), b"")
         ours.append(logs[20:], 1)
         own = ours.upto(end)
-        threads = [lambda: said.append(ours.upto(end)), lambda: ours.take_over(end, theirs.lineage(end))]
+        threads = [lambda: results.append(ours.upto(end)), lambda: ours.take_over(end, theirs.lineage(end))]
         if not at_line(line, *(threads if held == "snapshot" else reversed(threads))):
             return False
-        assert said[0] in (own, theirs.upto(end), b""), decode_lineage(said[0])
+        assert results[0] in (own, theirs.upto(end), b""), decode_lineage(results[0])
         assert ours.upto(end) == theirs.upto(end) != own
         return True
 

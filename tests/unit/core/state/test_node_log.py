@@ -51,11 +51,11 @@ class CountingStore(InmemStore):
         super().replace_suffix(logs)
 
 
-def appended(*drawings, store=None):
+def appended(*batches, store=None):
     """Return a log built with one write per string of terms."""
     log = NodeLog(InmemStore() if store is None else store)
-    for drawn in drawings:
-        log.stage(entries(drawn, first=log.last.index + 1))
+    for batch_terms in batches:
+        log.stage(entries(batch_terms, first=log.last.index + 1))
         log.write_staged()
     return log
 

@@ -13,7 +13,7 @@ from pyraft.logstore import InmemStore
 from tests.support.nodes import FailingStore, voters
 
 numbers = st.integers(0, 2**64 - 1)
-ballots = st.builds(
+hard_states = st.builds(
     Ballot,
     numbers,
     st.none() | st.text(st.characters(exclude_categories=["Cs"])),
@@ -27,7 +27,7 @@ def with_record(record):
     return store
 
 
-@given(ballots)
+@given(hard_states)
 def test_hard_state_round_trips(ballot):
     assert load_ballot(with_record(encode_ballot(ballot))) == ballot
 
@@ -117,9 +117,7 @@ def configuration_entry(index, *names):
     return Log(index, 1, LogType.CONFIGURATION, encode_configuration(voters(*names)))
 
 
-@pytest.mark.parametrize(
-    "has_an_index", [True, False], ids=["a store that knows where", "one that is searched"]
-)
+@pytest.mark.parametrize("has_an_index", [True, False], ids=["indexed store", "scanned store"])
 def test_restart_loads_latest_configuration_and_treats_previous_as_committed(has_an_index):
     store = InmemStore()
     store.store_logs([configuration_entry(1, "s1"), Log(2, 1), configuration_entry(3, "s1", "s2"), Log(4, 1)])

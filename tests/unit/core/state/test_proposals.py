@@ -19,7 +19,7 @@ RUNTIME = ThreadRuntime()
 OVERHEAD = _size_of((LogType.COMMAND, b"", b"", None))
 
 
-def refused():
+def not_leader():
     return NotLeaderError("n1")
 
 
@@ -39,11 +39,11 @@ def full(max_count=3):
     return made
 
 
-def waiting_for_room(proposals, timeout=None):
+def blocked_put(proposals, timeout=None):
     """Start a thread that puts one more command, and return once it is blocked."""
     before = len(proposals._waiting)
     joined = in_thread(lambda: proposals.put(command(b"late"), timeout))
-    eventually(lambda: len(proposals._waiting) > before, "it waits for room")
+    eventually(lambda: len(proposals._waiting) > before, "the put is blocked")
     return joined
 
 
@@ -141,7 +141,7 @@ def test_longest_wait_is_measured_from_oldest_sampled_command_taken(monkeypatch)
 
 def test_blocked_put_completes_when_space_is_freed():
     proposals = full(3)
-    joined = waiting_for_room(proposals)
+    joined = blocked_put(proposals)
 
     proposals.take(1, 10_000)
 
@@ -152,9 +152,9 @@ def test_blocked_put_completes_when_space_is_freed():
 def test_only_first_blocked_put_forces_a_notification():
     proposals = full()
     assert proposals.channel._inbox.take(0) == ProposalsWaiting()  # the consumer leaves the flag set
-    joined = [waiting_for_room(proposals) for _ in range(3)]
+    joined = [blocked_put(proposals) for _ in range(3)]
 
-    proposals.close(refused)
+    proposals.close(not_leader)
 
     assert all(isinstance(each(), NotLeaderError) for each in joined)
     assert proposals.channel._inbox.take(0.5) == ProposalsWaiting()
@@ -177,10 +177,10 @@ def test_nonblocking_put_forces_one_notification_each_time_queue_fills():
 
 def test_every_blocked_put_eventually_completes():
     proposals = full(1)
-    waiters = [waiting_for_room(proposals) for _ in range(4)]
+    waiters = [blocked_put(proposals) for _ in range(4)]
     taken = []
 
-    eventually(lambda: taken.extend(proposals.take(1, 10_000)) or len(taken) == 5, "all came through")
+    eventually(lambda: taken.extend(proposals.take(1, 10_000)) or len(taken) == 5, "all puts completed")
 
     assert [joined() for joined in waiters] == [None] * 4
 
@@ -206,7 +206,7 @@ def test_timed_out_waiters_are_removed():
 def test_close_returns_queued_commands_and_rejects_new_ones():
     proposals = full(3)
 
-    left = proposals.close(refused)
+    left = proposals.close(not_leader)
 
     assert len(left) == 3
     assert (len(proposals), proposals.waiting_bytes) == (0, 0)
@@ -216,9 +216,9 @@ def test_close_returns_queued_commands_and_rejects_new_ones():
 
 def test_close_fails_blocked_puts():
     proposals = full(3)
-    waiters = [waiting_for_room(proposals) for _ in range(3)]
+    waiters = [blocked_put(proposals) for _ in range(3)]
 
-    proposals.close(refused)
+    proposals.close(not_leader)
 
     assert all(isinstance(joined(), NotLeaderError) for joined in waiters)
 
@@ -228,18 +228,18 @@ def test_no_command_is_both_returned_by_close_and_accepted_afterwards():
         proposals = queue(max_count=100)
         accepted = []
 
-        def put(who, proposals=proposals, accepted=accepted):
+        def put(producer, proposals=proposals, accepted=accepted):
             for number in range(20):
-                data = b"%d of %d" % (number, who)
+                data = b"%d of %d" % (number, producer)
                 try:
                     proposals.put(command(data), PATIENCE)
                 except NotLeaderError:
                     return
                 accepted.append(data)
 
-        threads = [in_thread(partial(put, who)) for who in range(3)]
+        threads = [in_thread(partial(put, producer)) for producer in range(3)]
         taken = proposals.take(1, 10_000)
-        taken += proposals.close(refused)
+        taken += proposals.close(not_leader)
         for joined in threads:
             joined()
 

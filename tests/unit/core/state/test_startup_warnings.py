@@ -17,8 +17,8 @@ def test_matching_or_unknown_configuration_gives_no_warning():
 
 
 def test_warning_names_voter_missing_from_bootstrap_configuration():
-    (said,) = warned(listed=Configuration(KNOWN.servers[:2]))
-    assert "it omits 'n3', which the cluster has" in said
+    (warning,) = warned(listed=Configuration(KNOWN.servers[:2]))
+    assert "it omits 'n3', which the cluster has" in warning
 
 
 def test_nonvoters_may_be_omitted_from_bootstrap_configuration():
@@ -36,5 +36,5 @@ def test_warning_explains_how_to_move_all_servers_to_new_addresses():
 
 
 def test_removed_server_is_advised_to_rejoin_with_add_voter():
-    (said,) = warned(Configuration(KNOWN.servers[1:]), KNOWN)
-    assert "add_voter('n1', 'a:1')" in said
+    (warning,) = warned(Configuration(KNOWN.servers[1:]), KNOWN)
+    assert "add_voter('n1', 'a:1')" in warning
