@@ -25,48 +25,50 @@ from pyraft.messages import (
 from pyraft.transport import InmemTransport
 from tests.support.clusters import PATIENCE, Cluster, Member, Recorder, config, eventually, leaves_no_thread
 
-SHORT = 0.2
+SHORT_TIMEOUT = 0.2
 """Election timeout, in seconds, for tests in which elections are expected to fail."""
 
 
 @pytest.fixture(autouse=True)
-def every_line(caplog):
+def capture_info_logs(caplog):
     caplog.set_level(logging.INFO, "pyraft")
 
 
-class Watched(Cluster):
+class RecordingCluster(Cluster):
     """A cluster that records the leader of each term and counts vote requests and discovery responses."""
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
         self.leaders = defaultdict(set)
-        self.asked = defaultdict(int)
-        self.answered = defaultdict(int)
+        self.vote_requests = defaultdict(int)
+        self.discovery_responses = defaultdict(int)
         self.watch()
 
     def watch(self):
         """Install the recording rule. ``heal`` removes every network rule, including this one."""
-        self.network.drop(when=self._see)
+        self.network.drop(when=self._record)
 
     def heal(self):
         self.network.heal()
         self.watch()
 
-    def _see(self, message):
+    def _record(self, message):
         if isinstance(message, AppendEntriesRequest):
             self.leaders[message.term].add(message.header.id)
         elif isinstance(message, RequestVoteRequest | RequestPreVoteRequest):
-            self.asked[message.header.id] += 1
+            self.vote_requests[message.header.id] += 1
         elif isinstance(message, StandingResponse):
-            self.answered[message.header.id] += 1
+            self.discovery_responses[message.header.id] += 1
         return False
 
-    def asks_in_vain(self, candidate, voter, times=3):
+    def check_campaign_fails(self, candidate, voter, times=3):
         """Wait until ``candidate`` has campaigned ``times`` more times, then check that no leader was
         elected.
         """
-        before = self.asked[candidate]
-        eventually(lambda: self.asked[candidate] >= before + 2 * times, f"{candidate} stands again and again")
+        before = self.vote_requests[candidate]
+        eventually(
+            lambda: self.vote_requests[candidate] >= before + 2 * times, f"{candidate} campaigns repeatedly"
+        )
         for id in (candidate, voter):
             assert self.members[id].raft.state is not RaftState.LEADER
             assert self.members[id].raft.leader_id is None
@@ -75,15 +77,15 @@ class Watched(Cluster):
         assert all(len(ids) == 1 for ids in self.leaders.values()), dict(self.leaders)
 
 
-def ballot(member):
+def hard_state(member):
     return member.raft._state.ballot
 
 
-def is_newborn(member):
-    return ballot(member).newborn is not None
+def is_catching_up(member):
+    return hard_state(member).newborn is not None
 
 
-def lose_what_one_follower_alone_had(cluster):
+def wipe_only_up_to_date_follower(cluster):
     """Commit writes on the leader and one follower only, then wipe that follower.
 
     Returns:
@@ -102,9 +104,9 @@ def lose_what_one_follower_alone_had(cluster):
     return leader, stale, victim
 
 
-def everything_is_there_and_the_wiped_one_votes_again(cluster, leader, stale, victim):
+def check_wiped_server_recovers(cluster, leader, stale, victim):
     cluster.check_nothing_lost()
-    eventually(lambda: not is_newborn(victim), "the wiped one has caught up")
+    eventually(lambda: not is_catching_up(victim), "the wiped server has caught up")
     cluster.check_one_leader_per_term()
 
     # Without the old leader only two voters remain, so the wiped server's vote is required.
@@ -116,21 +118,21 @@ def everything_is_there_and_the_wiped_one_votes_again(cluster, leader, stale, vi
 
 
 def test_wiped_server_does_not_vote_before_it_reaches_the_leader(tmp_path):
-    with leaves_no_thread(), Watched(root=tmp_path, settings=config(SHORT)) as cluster:
-        leader, stale, victim = lose_what_one_follower_alone_had(cluster)
+    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=config(SHORT_TIMEOUT)) as cluster:
+        leader, stale, victim = wipe_only_up_to_date_follower(cluster)
         cluster.cut_off(leader.id)  # this also reconnects the stale follower
 
         cluster.start(victim.id)
 
-        cluster.asks_in_vain(stale.id, victim.id)
+        cluster.check_campaign_fails(stale.id, victim.id)
         assert victim.raft.last_index == 0
-        assert ballot(victim).term == 0
+        assert hard_state(victim).term == 0
         assert type(victim.raft.apply(b"x").exception(timeout=PATIENCE)) is NotLeaderError
         cluster.heal()
-        everything_is_there_and_the_wiped_one_votes_again(cluster, leader, stale, victim)
+        check_wiped_server_recovers(cluster, leader, stale, victim)
 
 
-def lets_through(last):
+def entries_after(last):
     """Return a drop rule that matches requests with entries after index ``last``."""
     return lambda message: (
         isinstance(message, AppendEntriesRequest)
@@ -139,69 +141,71 @@ def lets_through(last):
     )
 
 
-@pytest.mark.parametrize("reaches", [0, 4], ids=["nothing", "the beginning of the log"])
+@pytest.mark.parametrize("reaches", [0, 4], ids=["nothing", "a log prefix"])
 @pytest.mark.parametrize("pre_vote", [True, False], ids=["pre-vote", "no pre-vote"])
 def test_catching_up_server_elects_neither_stale_server_nor_itself(tmp_path, reaches, pre_vote):
     """The wiped server reaches the leader, but loses it before it has the entries that it once acknowledged."""
-    settings = config(SHORT, max_append_entries=1, pre_vote=pre_vote)
-    with leaves_no_thread(), Watched(root=tmp_path, settings=settings) as cluster:
-        leader, stale, victim = lose_what_one_follower_alone_had(cluster)
-        asked_before = cluster.asked[victim.id]
+    settings = config(SHORT_TIMEOUT, max_append_entries=1, pre_vote=pre_vote)
+    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=settings) as cluster:
+        leader, stale, victim = wipe_only_up_to_date_follower(cluster)
+        requests_before = cluster.vote_requests[victim.id]
 
         # The wiped server can reach both peers, but receives a shorter log than the stale server has.
-        cluster.network.drop(dst=victim.address, when=lets_through(reaches))
-        cluster.network.drop(dst=stale.address, when=lets_through(stale.raft.last_index))
+        cluster.network.drop(dst=victim.address, when=entries_after(reaches))
+        cluster.network.drop(dst=stale.address, when=entries_after(stale.raft.last_index))
         cluster.network.partition()
         cluster.start(victim.id)
-        eventually(lambda: is_newborn(victim), "it knows that it was wiped")
-        eventually(lambda: victim.raft.last_index == reaches, "it has got what it may get")
-        assert reaches < stale.raft.last_index < leader.raft.commit_index <= ballot(victim).newborn.target
+        eventually(lambda: is_catching_up(victim), "the wiped server has a catch-up target")
+        eventually(
+            lambda: victim.raft.last_index == reaches, "the wiped server has every entry that is not dropped"
+        )
+        assert reaches < stale.raft.last_index < leader.raft.commit_index <= hard_state(victim).newborn.target
         cluster.cut_off(leader.id)
 
-        cluster.asks_in_vain(stale.id, victim.id)
-        assert cluster.asked[victim.id] == asked_before, "it must not stand itself"
-        assert is_newborn(victim)
+        cluster.check_campaign_fails(stale.id, victim.id)
+        assert cluster.vote_requests[victim.id] == requests_before, "the wiped server must not campaign"
+        assert is_catching_up(victim)
 
         cluster.heal()
-        everything_is_there_and_the_wiped_one_votes_again(cluster, leader, stale, victim)
+        check_wiped_server_recovers(cluster, leader, stale, victim)
 
 
 def test_catch_up_target_survives_restart(tmp_path):
-    with leaves_no_thread(), Watched(root=tmp_path, settings=config(SHORT)) as cluster:
-        leader, stale, victim = lose_what_one_follower_alone_had(cluster)
+    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=config(SHORT_TIMEOUT)) as cluster:
+        leader, stale, victim = wipe_only_up_to_date_follower(cluster)
         for other in (stale, victim):
-            cluster.network.drop(dst=other.address, when=lets_through(0))
+            cluster.network.drop(dst=other.address, when=entries_after(0))
         cluster.network.partition()
         cluster.start(victim.id)
-        eventually(lambda: is_newborn(victim), "it knows that it was wiped")
-        was = ballot(victim).newborn
+        eventually(lambda: is_catching_up(victim), "the wiped server has a catch-up target")
+        was = hard_state(victim).newborn
 
         cluster.stop(victim.id)
         cluster.cut_off(leader.id)
         cluster.start(victim.id)
 
-        assert ballot(victim).newborn == was
-        cluster.asks_in_vain(stale.id, victim.id)
+        assert hard_state(victim).newborn == was
+        cluster.check_campaign_fails(stale.id, victim.id)
         cluster.heal()
-        everything_is_there_and_the_wiped_one_votes_again(cluster, leader, stale, victim)
+        check_wiped_server_recovers(cluster, leader, stale, victim)
 
 
 def test_server_wiped_after_first_vote_does_not_vote_again_in_that_term(tmp_path):
     """n2 votes for a peer that persists the term; then the vote response and n2's disk are lost."""
     settings = config(0.5, pre_vote=False)
-    with leaves_no_thread(), Watched(root=tmp_path, settings=settings) as cluster:
+    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=settings) as cluster:
         cluster.network.drop(when=lambda message: isinstance(message, RequestVoteResponse))
         cluster.start()
         eventually(
-            lambda: ballot(cluster.members["n2"]).voted_for in ("n1", "n3"), "n2 has voted for another"
+            lambda: hard_state(cluster.members["n2"]).voted_for in ("n1", "n3"), "n2 has voted for a peer"
         )
-        voted = ballot(cluster.members["n2"])
+        voted = hard_state(cluster.members["n2"])
         cluster.stop("n2")
         cluster.wipe("n2")
 
         cluster.start("n2")
-        eventually(lambda: cluster.members["n2"].raft.last_index == 1, "it has arrived")
-        now = ballot(cluster.members["n2"])
+        eventually(lambda: cluster.members["n2"].raft.last_index == 1, "discovery has finished")
+        now = hard_state(cluster.members["n2"])
         assert now.term >= voted.term
         # Whether n2 bootstrapped in that term or has seen a later one, it has no unused vote in that term.
         assert now.term > voted.term or now.voted_for == "n2"
@@ -216,7 +220,7 @@ def test_server_wiped_during_first_election_rejoins(tmp_path):
     """The server is wiped after the first message of the election, then after the second, and so on."""
     for count in range(1, 9):
         root = tmp_path / str(count)
-        with leaves_no_thread(), Watched(root=root, settings=config(0.15)) as cluster:
+        with leaves_no_thread(), RecordingCluster(root=root, settings=config(0.15)) as cluster:
             seen = threading.Semaphore(0)
 
             def count_messages(message, seen=seen):
@@ -259,14 +263,16 @@ def start_all_at_once():
 
 def test_wiping_servers_one_at_a_time_loses_nothing(tmp_path):
     """Each server is wiped only after the previous one has caught up, while another is partitioned."""
-    dice = random.Random(7)
-    with leaves_no_thread(), Watched(root=tmp_path, settings=config(0.2)) as cluster:
+    rng = random.Random(7)
+    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=config(0.2)) as cluster:
         cluster.start()
         cluster.check_nothing_lost()
         # A server that ran discovery late found a running cluster and must catch up first.
-        eventually(lambda: not any(map(is_newborn, cluster.members.values())), "all have grown up")
+        eventually(
+            lambda: not any(map(is_catching_up, cluster.members.values())), "all servers have caught up"
+        )
         for _ in range(6):
-            victim, away = dice.sample(sorted(cluster.members), 2)
+            victim, away = rng.sample(sorted(cluster.members), 2)
             cluster.write(3)
             cluster.cut_off(away)
             rest = [id for id in cluster.members if id != away]
@@ -274,16 +280,18 @@ def test_wiping_servers_one_at_a_time_loses_nothing(tmp_path):
             cluster.stop(victim)
             cluster.wipe(victim)
             cluster.start(victim)
-            if dice.random() < 0.5:
+            if rng.random() < 0.5:
                 cluster.heal()
                 cluster.write(2)
             cluster.heal()
             cluster.check_nothing_lost()
-            eventually(lambda victim=victim: not is_newborn(cluster.members[victim]), "it has grown up")
+            eventually(
+                lambda victim=victim: not is_catching_up(cluster.members[victim]), "the server has caught up"
+            )
         cluster.check_one_leader_per_term()
 
 
-class Counting:
+class VoteCounter:
     """A wrapper that counts the vote requests sent through a transport."""
 
     def __init__(self, transport):
@@ -311,14 +319,14 @@ def test_wiped_server_waits_for_up_to_date_peer_over_grpc(tmp_path):
         cluster.wipe(victim.id)
 
         cluster.start(stale.id, victim.id)
-        counting = Counting(stale.raft._transport)
-        eventually(lambda: counting.votes >= 4, "the stale one stands again and again")
+        counting = VoteCounter(stale.raft._transport)
+        eventually(lambda: counting.votes >= 4, "the stale server campaigns repeatedly")
         assert {stale.raft.state, victim.raft.state} <= {RaftState.FOLLOWER, RaftState.CANDIDATE}
         assert victim.raft.last_index == 0
 
         cluster.start(leader.id)
         cluster.check_nothing_lost()
-        eventually(lambda: not is_newborn(victim), "the wiped one has caught up")
+        eventually(lambda: not is_catching_up(victim), "the wiped server has caught up")
         cluster.stop(leader.id)
         cluster.write(2, among=[stale.id, victim.id])
 
@@ -326,7 +334,7 @@ def test_wiped_server_waits_for_up_to_date_peer_over_grpc(tmp_path):
 # -- peers that do not support discovery --
 
 
-class AskingInVain(InmemTransport):
+class NoDiscoveryTransport(InmemTransport):
     """A transport whose peers appear to support the standard Raft RPCs but not the discovery request."""
 
     def call(self, peer, request, timeout):
@@ -335,22 +343,22 @@ class AskingInVain(InmemTransport):
         return super().call(peer, request, timeout)
 
 
-class AmongOlder(Watched):
+class OlderPeersCluster(RecordingCluster):
     """A cluster in which n2 and n3 are bootstrapped and n1 joins with an empty disk, without discovery
     support.
     """
 
     def transport(self, id):
-        kind = AskingInVain if id == "n1" else InmemTransport
+        kind = NoDiscoveryTransport if id == "n1" else InmemTransport
         return kind(self.network, self.members[id].address)
 
-    def arrive(self):
+    def start_new_server(self):
         self._arrives = True
         self.start("n1")
         return self.members["n1"]
 
 
-def warned_of(peer, caplog):
+def warned_about(peer, caplog):
     return any(
         record.levelno == logging.WARNING
         and f"peer={peer} cannot report its log position" in record.getMessage()
@@ -359,18 +367,18 @@ def warned_of(peer, caplog):
 
 
 def test_peers_without_discovery_and_no_elections_allow_bootstrap_with_warning(caplog):
-    with leaves_no_thread(), AmongOlder() as cluster:
+    with leaves_no_thread(), OlderPeersCluster() as cluster:
         cluster.network.drop(
             when=lambda message: (
                 isinstance(message, RequestVoteRequest | RequestPreVoteRequest) and message.term > 0
             )
         )
         cluster.start("n2", "n3")
-        one = cluster.arrive()
-        eventually(lambda: one.raft.last_index == 1, "it has begun")
-        assert warned_of("n2", caplog)
-        assert warned_of("n3", caplog)
-        assert not is_newborn(one)
+        n1 = cluster.start_new_server()
+        eventually(lambda: n1.raft.last_index == 1, "n1 has bootstrapped")
+        assert warned_about("n2", caplog)
+        assert warned_about("n3", caplog)
+        assert not is_catching_up(n1)
 
         cluster.heal()
         cluster.check_nothing_lost()
@@ -378,23 +386,23 @@ def test_peers_without_discovery_and_no_elections_allow_bootstrap_with_warning(c
 
 
 def test_peers_without_discovery_and_past_elections_require_catch_up(caplog):
-    with leaves_no_thread(), AmongOlder() as cluster:
+    with leaves_no_thread(), OlderPeersCluster() as cluster:
         cluster.start("n2", "n3")
         cluster.write(3, among=["n2", "n3"])
-        one = cluster.arrive()
-        eventually(lambda: is_newborn(one), "it knows that there is a cluster")
+        n1 = cluster.start_new_server()
+        eventually(lambda: is_catching_up(n1), "n1 has discovered the cluster")
         cluster.check_nothing_lost()
-        assert warned_of("n2", caplog)
-        assert warned_of("n3", caplog)
-        born_in = ballot(one).newborn.term
+        assert warned_about("n2", caplog)
+        assert warned_about("n3", caplog)
+        target_term = hard_state(n1).newborn.term
 
         # No peer could report a catch-up index, so the first commit of the next term is the target.
         leader = cluster.leader(among=["n2", "n3"])
         cluster.stop(leader.id)
         cluster.start(leader.id)
         cluster.check_nothing_lost()
-        eventually(lambda: not is_newborn(one), "it votes")
-        assert max(cluster.leaders) > born_in
+        eventually(lambda: not is_catching_up(n1), "n1 may vote")
+        assert max(cluster.leaders) > target_term
         cluster.check_one_leader_per_term()
 
 
@@ -408,57 +416,57 @@ def test_grpc_peer_without_discovery_service_counts_as_responding(tmp_path, capl
         }
         with monkeypatch.context() as older:
             older.setattr(grpc_transport, "METHODS", known)
-            two = GrpcTransport("127.0.0.1:0")
-        cluster.members["n2"] = Member("n2", two.local_address)
-        cluster._transports["n2"] = two
+            n2_transport = GrpcTransport("127.0.0.1:0")
+        cluster.members["n2"] = Member("n2", n2_transport.local_address)
+        cluster._transports["n2"] = n2_transport
         cluster.start("n2")
         cluster._arrives = True
         cluster.start("n1")
-        one = cluster.members["n1"]
-        eventually(lambda: one.raft.last_index >= 1, "it has arrived")
-        assert warned_of("n2", caplog)
+        n1 = cluster.members["n1"]
+        eventually(lambda: n1.raft.last_index >= 1, "discovery has finished")
+        assert warned_about("n2", caplog)
         cluster.check_nothing_lost()
 
 
 def test_unrelated_grpc_service_on_peer_port_is_not_counted_as_peer(caplog):
     from concurrent.futures import ThreadPoolExecutor
 
-    stranger = grpc.server(ThreadPoolExecutor(2), options=[("grpc.so_reuseport", 0)])
-    port = stranger.add_insecure_port("127.0.0.1:0")
-    stranger.start()
+    unrelated = grpc.server(ThreadPoolExecutor(2), options=[("grpc.so_reuseport", 0)])
+    port = unrelated.add_insecure_port("127.0.0.1:0")
+    unrelated.start()
     try:
         with Cluster(["n1"], settings=config(0.3), over_grpc=True, arrives=True) as cluster:
             cluster.members["n2"] = Member("n2", f"127.0.0.1:{port}")
             cluster.start("n1")
             eventually(
                 lambda: "waiting for responses from 1 more server(s), n2" in caplog.text,
-                "it says that it waits",
+                "the wait is logged",
             )
-            eventually(lambda: f"n2 at 127.0.0.1:{port}" in caplog.text, "and what came of asking")
+            eventually(lambda: f"n2 at 127.0.0.1:{port}" in caplog.text, "the peer's error is logged")
             assert cluster.members["n1"].raft.last_index == 0
-            assert not warned_of("n2", caplog)
+            assert not warned_about("n2", caplog)
     finally:
-        stranger.stop(None).wait(PATIENCE)
+        unrelated.stop(None).wait(PATIENCE)
 
 
-class Swapped(Cluster):
+class MisroutedCluster(Cluster):
     """A cluster in which requests for n3 are delivered to n2."""
 
     def transport(self, id):
         swapped = self.members["n2"].address
 
-        class Misled(InmemTransport):
+        class MisroutedTransport(InmemTransport):
             def call(self, peer, request, timeout):
                 address = swapped if peer.id == "n3" else peer.address
                 return super().call(Server(peer.id, address), request, timeout)
 
-        return Misled(self.network, self.members[id].address)
+        return MisroutedTransport(self.network, self.members[id].address)
 
 
 def test_other_server_at_peer_address_is_not_counted_as_peer(caplog):
-    with leaves_no_thread(), Swapped(arrives=True) as cluster:
+    with leaves_no_thread(), MisroutedCluster(arrives=True) as cluster:
         cluster.start("n1", "n2")
-        eventually(lambda: "expected n3 at " in caplog.text, "it says who answers there")
+        eventually(lambda: "expected n3 at " in caplog.text, "the ID mismatch is logged")
         assert cluster.members["n1"].raft.last_index == 0
 
 
@@ -470,18 +478,19 @@ def test_server_waiting_for_peers_logs_it_and_persists_nothing(tmp_path, caplog)
 
     with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
         cluster.start("n1", "n2")
-        one = cluster.members["n1"]
+        n1 = cluster.members["n1"]
         eventually(
-            lambda: "n1" in caplog.text and "waiting for responses from 1 more" in caplog.text, "it says so"
+            lambda: "n1" in caplog.text and "waiting for responses from 1 more" in caplog.text,
+            "the problem is reported",
         )
         assert "n3" in caplog.text
-        for member in (one, cluster.members["n2"]):
+        for member in (n1, cluster.members["n2"]):
             assert member.raft.last_index == 0
-            assert ballot(member).term == 0
+            assert hard_state(member).term == 0
             assert type(member.raft.apply(b"x").exception(timeout=PATIENCE)) is NotLeaderError
-        refused = one.raft.bootstrap_cluster(Configuration.of_voters(cluster.addresses)).exception(PATIENCE)
-        assert type(refused) is CantBootstrapError
-        assert "automatic bootstrap" in str(refused)
+        error = n1.raft.bootstrap_cluster(Configuration.of_voters(cluster.addresses)).exception(PATIENCE)
+        assert type(error) is CantBootstrapError
+        assert "automatic bootstrap" in str(error)
 
         cluster.start("n3")
         cluster.check_nothing_lost()
@@ -501,7 +510,7 @@ class Crash(Exception):
 
 def test_crash_between_hard_state_and_bootstrap_entry_is_repaired_on_restart(tmp_path, monkeypatch):
     # The timeout is long enough that the other two do not elect a leader before n1 has queried them.
-    with leaves_no_thread(), Watched(root=tmp_path, settings=config(1.0)) as cluster:
+    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=config(1.0)) as cluster:
 
         def crash(node, configuration):
             if node.id == "n1":
@@ -512,21 +521,21 @@ def test_crash_between_hard_state_and_bootstrap_entry_is_repaired_on_restart(tmp
         monkeypatch.setattr(discovery, "begin_cluster", crash)
         for id in cluster.members:  # one at a time, or one of them would campaign immediately
             cluster.start(id)
-        one = cluster.members["n1"]
-        assert one.raft.wait_stopped(timeout=PATIENCE)
-        assert ballot(one).voted_for == "n1"
-        assert one.raft.last_index == 0
-        one.raft.shutdown().result(timeout=PATIENCE)
+        n1 = cluster.members["n1"]
+        assert n1.raft.wait_stopped(timeout=PATIENCE)
+        assert hard_state(n1).voted_for == "n1"
+        assert n1.raft.last_index == 0
+        n1.raft.shutdown().result(timeout=PATIENCE)
 
         monkeypatch.setattr(discovery, "begin_cluster", begin)
         cluster.start("n1")
         cluster.check_nothing_lost()
-        assert is_newborn(one) is False
+        assert is_catching_up(n1) is False
         cluster.check_one_leader_per_term()
 
 
 def test_crash_of_all_servers_during_discovery_is_repaired_on_restart(tmp_path, monkeypatch):
-    with leaves_no_thread(), Watched(root=tmp_path) as cluster:
+    with leaves_no_thread(), RecordingCluster(root=tmp_path) as cluster:
 
         def crash(node, configuration):
             raise Crash
@@ -535,7 +544,9 @@ def test_crash_of_all_servers_during_discovery_is_repaired_on_restart(tmp_path, 
             patched.setattr(discovery, "begin_cluster", crash)
             cluster.start()
             # Servers that crashed early do not respond, so the others keep retrying.
-            eventually(lambda: any(not member.runs for member in cluster.members.values()), "one crashed")
+            eventually(
+                lambda: any(not member.runs for member in cluster.members.values()), "a server crashed"
+            )
             cluster.stop(*cluster.members)
         cluster.start()
         cluster.check_nothing_lost()
@@ -549,8 +560,8 @@ def test_directory_with_state_ignores_bootstrap_argument(tmp_path):
         cluster.check_nothing_lost()
         cluster.stop("n1")
         fsm = Recorder()
-        one = cluster.members["n1"]
-        others = {"n1": one.address, "n8": "n8.test:1", "n9": "n9.test:1"}
+        n1 = cluster.members["n1"]
+        others = {"n1": n1.address, "n8": "n8.test:1", "n9": "n9.test:1"}
         with Raft.open(
             str(cluster.directory("n1")),
             id="n1",
@@ -560,7 +571,7 @@ def test_directory_with_state_ignores_bootstrap_argument(tmp_path):
             config=cluster.settings,
         ) as raft:
             assert {server.id for server in raft._state.configuration.servers} == {"n1", "n2", "n3"}
-            eventually(lambda: fsm.applied == cluster.acknowledged, "it is a member as before")
+            eventually(lambda: fsm.applied == cluster.acknowledged, "n1 rejoins its cluster")
 
 
 def test_single_server_cluster_bootstraps_without_peers(tmp_path):
@@ -571,9 +582,12 @@ def test_single_server_cluster_bootstraps_without_peers(tmp_path):
 
 def test_new_cluster_bootstraps_once_all_voters_are_running(tmp_path):
     ids = [f"n{n}" for n in range(1, 6)]
-    with leaves_no_thread(), Watched(ids, root=tmp_path) as cluster:
+    with leaves_no_thread(), RecordingCluster(ids, root=tmp_path) as cluster:
         cluster.start(*ids[:4])
-        eventually(lambda: min(cluster.answered[id] for id in ids[:4]) >= 3, "all four have answered all")
+        eventually(
+            lambda: min(cluster.discovery_responses[id] for id in ids[:4]) >= 3,
+            "all four have responded to each other",
+        )
         assert [cluster.members[id].raft.last_index for id in ids[:4]] == [0] * 4
 
         cluster.start("n5")
@@ -588,7 +602,7 @@ def test_wiped_server_waits_for_only_peer_that_knows_of_its_acknowledgment(tmp_p
     the other three elect a leader, that entry would be lost.
     """
     ids = [f"n{n}" for n in range(1, 6)]
-    with leaves_no_thread(), Watched(ids, root=tmp_path) as cluster:
+    with leaves_no_thread(), RecordingCluster(ids, root=tmp_path) as cluster:
         leader = cluster.start().leader()
         cluster.write(3)
         cluster.check_nothing_lost()
@@ -599,24 +613,27 @@ def test_wiped_server_waits_for_only_peer_that_knows_of_its_acknowledgment(tmp_p
             lambda: (
                 victim.raft.last_index == leader.raft.last_index or leader.raft.state is not RaftState.LEADER
             ),
-            "the wiped one has a copy, or there never was one",
+            "the follower has the entry, or the leader stepped down",
         )
         cluster.stop(victim.id)
         cluster.wipe(victim.id)
         cluster.cut_off(leader.id)
-        cluster.answered.clear()
+        cluster.discovery_responses.clear()
         cluster.start(victim.id)
 
-        eventually(lambda: all(cluster.answered[member.id] for member in three), "the three have answered")
+        eventually(
+            lambda: all(cluster.discovery_responses[member.id] for member in three),
+            "the other three have responded",
+        )
         others = [member.id for member in three]
         cluster.write(3, among=others)  # these three form a quorum and keep working
         assert victim.raft.last_index == 0
-        assert ballot(victim).term == 0
-        assert ballot(victim).newborn is None
+        assert hard_state(victim).term == 0
+        assert hard_state(victim).newborn is None
 
         cluster.heal()
         cluster.check_nothing_lost()
-        eventually(lambda: not is_newborn(victim), "it votes again")
+        eventually(lambda: not is_catching_up(victim), "the wiped server may vote")
         cluster.check_one_leader_per_term()
 
 
@@ -633,7 +650,8 @@ def test_wiped_server_also_waits_for_voters_added_after_bootstrap(tmp_path, capl
 
         cluster.start(victim)
         eventually(
-            lambda: "waiting for responses from 1 more server(s), n4" in caplog.text, "it says whom it misses"
+            lambda: "waiting for responses from 1 more server(s), n4" in caplog.text,
+            "the missing peer is logged",
         )
         cluster.start("n4")
 

@@ -19,7 +19,7 @@ class Servers:
     def __init__(self, home):
         self.home = home
         self.network = InmemNetwork()
-        self.open_ones = {}
+        self.running = {}
 
     def open(self, id, folder=None, settings=QUICK, **options):
         transport = InmemTransport(self.network, id)
@@ -27,7 +27,7 @@ class Servers:
         raft = Raft.open(
             self.home / (folder or id), id=id, fsm=fsm, transport=transport, config=settings, **options
         )
-        self.open_ones[id] = raft
+        self.running[id] = raft
         raft.start()
         return raft, fsm
 
@@ -42,14 +42,14 @@ class Servers:
         self.close(id)
 
     def close(self, id):
-        self.open_ones.pop(id).shutdown().result(PATIENCE)
+        self.running.pop(id).shutdown().result(PATIENCE)
 
 
 @pytest.fixture
 def servers(tmp_path):
     found = Servers(tmp_path)
     yield found
-    for id in list(found.open_ones):
+    for id in list(found.running):
         found.close(id)
 
 
@@ -57,7 +57,7 @@ def servers(tmp_path):
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [(5, 5), (5, 1), (1, 20), (0, 3), (3, 0)],
-    ids=["as long", "shorter", "longer", "we are young", "it is young"],
+    ids=["same length", "shorter", "longer", "cluster has no commands", "new server has no commands"],
 )
 def test_server_that_ran_as_its_own_cluster_cannot_be_added(servers, add, ours, theirs):
     servers.write("shop", ours)
@@ -112,9 +112,9 @@ def test_both_sides_log_and_count_a_foreign_log(servers, caplog):
     with caplog.at_level(logging.ERROR), pytest.raises(ForeignLogError):
         shop.add_voter("tried", "tried", timeout=PATIENCE).result(PATIENCE)
 
-    told = {text.rpartition("[id=")[2].split()[0]: text for text in caplog.messages if "'tried'" in text}
-    assert told.keys() == {"shop", "tried"}
-    assert all("move its data directory away" in text for text in told.values())
+    logged = {text.rpartition("[id=")[2].split()[0]: text for text in caplog.messages if "'tried'" in text}
+    assert logged.keys() == {"shop", "tried"}
+    assert all("move its data directory away" in text for text in logged.values())
     assert shop.metrics()["foreign_logs_total"] == tried.metrics()["foreign_logs_total"] == 1
 
 
@@ -124,7 +124,7 @@ MEMBERS = {id: id for id in ("n1", "n2", "n3")}
 def test_member_with_foreign_disk_receives_no_entries_and_is_reported(servers):
     for id in MEMBERS:
         servers.open(id, bootstrap=MEMBERS)
-    leader = eventually(lambda: led_by(servers), "somebody leads")
+    leader = eventually(lambda: current_leader(servers), "a leader is elected")
     for number in range(5):
         leader.apply(b"%d" % number).result(PATIENCE)
     away = next(id for id in MEMBERS if id != leader.status().id)
@@ -134,26 +134,28 @@ def test_member_with_foreign_disk_receives_no_entries_and_is_reported(servers):
 
     _, state = servers.open(away, "elsewhere")
 
-    status = eventually(lambda: is_foreign(servers, away), "the leader sees it")
+    status = eventually(lambda: is_foreign(servers, away), "the leader detects the foreign log")
     assert str(status.state) == "foreign" and status.match == 0
-    led_by(servers).apply(b"after").result(PATIENCE)
+    current_leader(servers).apply(b"after").result(PATIENCE)
     assert b"after" not in state.applied and len(state.applied) == 40
-    stranger = servers.open_ones.pop(away)
+    foreign = servers.running.pop(away)
     eventually(
-        lambda: says(led_by(servers), f"the log of {away!r}", "does not match the log of this cluster"),
-        "it says so",
+        lambda: reports(
+            current_leader(servers), f"the log of {away!r}", "does not match the log of this cluster"
+        ),
+        "the problem is reported",
     )
     eventually(
-        lambda: says(stranger, "does not match the log of this server", "data directory away"),
-        "so does that one",
+        lambda: reports(foreign, "does not match the log of this server", "data directory away"),
+        "the foreign server reports it too",
     )
 
-    stranger.shutdown().result(PATIENCE)
+    foreign.shutdown().result(PATIENCE)
     servers.open(away, "new disk", bootstrap=MEMBERS)
-    eventually(lambda: says(led_by(servers)), "an empty directory mends it")
+    eventually(lambda: reports(current_leader(servers)), "an empty directory clears the problem")
 
 
-def says(raft, *words):
+def reports(raft, *words):
     """Return whether ``raft`` reports exactly one problem, containing ``words``, or none if no words are
     given.
     """
@@ -163,12 +165,12 @@ def says(raft, *words):
     return len(problems) == 1 and all(word in problems[0] for word in words)
 
 
-def led_by(servers):
-    return next((raft for raft in servers.open_ones.values() if str(raft.state) == "Leader"), None)
+def current_leader(servers):
+    return next((raft for raft in servers.running.values() if str(raft.state) == "Leader"), None)
 
 
 def is_foreign(servers, id):
-    leader = led_by(servers)
+    leader = current_leader(servers)
     peer = None if leader is None else leader.status().peers.get(id)
     return peer if peer is not None and str(peer.state) == "foreign" else None
 
@@ -177,31 +179,31 @@ def test_diverged_copy_of_cluster_does_not_overwrite_the_original(servers):
     """The copy shares the first entries, but its log is longer and has been fully compacted into a snapshot."""
     pair = {id: id for id in ("n1", "n2")}
 
-    def live(count, word, folder="", settings=QUICK):
+    def run_cluster(count, word, folder="", settings=QUICK):
         # Only n1 campaigns, so both copies continue in the same term. With different terms, neither would
         # elect the other or report why.
-        patient = replace(settings, heartbeat_timeout=5.0, election_timeout=5.0)
+        slow = replace(settings, heartbeat_timeout=5.0, election_timeout=5.0)
         for id in pair:
-            servers.open(id, folder + id, settings if id == "n1" else patient, bootstrap=pair)
+            servers.open(id, folder + id, settings if id == "n1" else slow, bootstrap=pair)
         for number in range(count):
-            eventually(lambda: led_by(servers), "somebody leads").apply(b"%d %s" % (number, word)).result(
-                PATIENCE
-            )
+            eventually(lambda: current_leader(servers), "a leader is elected").apply(
+                b"%d %s" % (number, word)
+            ).result(PATIENCE)
         for id in pair:
             if settings is not QUICK:
-                servers.open_ones[id].snapshot().result(PATIENCE)
+                servers.running[id].snapshot().result(PATIENCE)
         for id in pair:
             servers.close(id)
 
-    live(2, b"of both")
+    run_cluster(2, b"of both")
     for id in pair:
         shutil.copytree(servers.home / id, servers.home / f"copy-{id}")
-    live(2, b"of ours")  # the second entry's record marks the first as committed
-    live(9, b"of the copy", "copy-", config(0.3, trailing_logs=0))
+    run_cluster(2, b"of ours")  # the second entry's record marks the first as committed
+    run_cluster(9, b"of the copy", "copy-", config(0.3, trailing_logs=0))
 
     ours, state = servers.open("n1")
     theirs, _ = servers.open("n2", "copy-n2")
 
-    eventually(lambda: ours.metrics()["foreign_logs_total"], "n1 finds out")
+    eventually(lambda: ours.metrics()["foreign_logs_total"], "n1 detects the foreign log")
     assert b"0 of the copy" not in state.applied
     assert "Leader" not in (str(ours.state), str(theirs.state))

@@ -30,26 +30,26 @@ from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore
 from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
 from tests.support.clusters import ALONE, PATIENCE, Recorder, config
 
-SLIPS = {
+INVALID_ADDRESSES = {
     "no port": "127.0.0.2",
     "an empty port": "127.0.0.2:",
-    "a port that cannot be": "127.0.0.2:99999",
+    "port out of range": "127.0.0.2:99999",
     "port 0": "127.0.0.2:0",
-    "a port's name": "127.0.0.2:http",
+    "service name": "127.0.0.2:http",
     "a URL": "http://127.0.0.2:7000",
-    "a slash behind it": "127.0.0.2:7000/",
-    "a blank inside": "127.0.0.2 :7000",
-    "a blank before it": " 127.0.0.2:7000",
-    "a line's end": "127.0.0.2:7000\r\n",
+    "trailing slash": "127.0.0.2:7000/",
+    "inner space": "127.0.0.2 :7000",
+    "leading space": " 127.0.0.2:7000",
+    "trailing newline": "127.0.0.2:7000\r\n",
     "IPv6 without brackets": "fd00::1:7000",
-    "no IPv6 address": "[fd00::zz]:7000",
+    "invalid IPv6 address": "[fd00::zz]:7000",
     "no host": ":7000",
-    "every address": "0.0.0.0:7000",
-    "every IPv6 address": "[::]:7000",
-    "no IP address": "10.0.0.256:7000",
-    "two of them": "10.0.0.1,10.0.0.2:7000",
+    "wildcard": "0.0.0.0:7000",
+    "IPv6 wildcard": "[::]:7000",
+    "invalid IP address": "10.0.0.256:7000",
+    "two hosts": "10.0.0.1,10.0.0.2:7000",
 }
-GOOD = [
+VALID_ADDRESSES = [
     "10.0.0.1:7000",
     "[::1]:7000",
     "[fe80::1%eth0]:7000",
@@ -63,18 +63,18 @@ GOOD = [
 ]
 
 
-def alone(folder, transport, **options):
+def open_server(folder, transport, **options):
     usual = {"id": "n1", "fsm": Recorder(), "transport": transport, "config": config(ALONE)}
     return Raft.open(folder / "n1", **usual | options)
 
 
-@pytest.mark.parametrize("wrong", SLIPS.values(), ids=SLIPS)
+@pytest.mark.parametrize("wrong", INVALID_ADDRESSES.values(), ids=INVALID_ADDRESSES)
 def test_malformed_address_is_rejected_everywhere(tmp_path, wrong):
     path = tmp_path / "members.json"
     with closing(TcpTransport("127.0.0.1:0")) as transport:
         members = {"n1": transport.local_address, "n2": wrong}
         with pytest.raises(ConfigError, match="'n2'"):
-            alone(tmp_path, transport, bootstrap=members)
+            open_server(tmp_path, transport, bootstrap=members)
         assert not (tmp_path / "n1").exists()
         store = InmemStore()
         parts = (Config(local_id="n1"), store, store, InmemSnapshotStore(), transport)
@@ -92,11 +92,11 @@ def test_malformed_address_is_rejected_everywhere(tmp_path, wrong):
 
 def test_adding_server_with_malformed_address_is_rejected(tmp_path):
     transport = TcpTransport("127.0.0.1:0")
-    with alone(tmp_path, transport, bootstrap={"n1": transport.local_address}) as raft:
+    with open_server(tmp_path, transport, bootstrap={"n1": transport.local_address}) as raft:
         raft.wait_for_leader(PATIENCE)
         before = raft.barrier().result(PATIENCE)
         for add in (raft.add_voter, raft.add_nonvoter):
-            for wrong in SLIPS.values():
+            for wrong in INVALID_ADDRESSES.values():
                 with pytest.raises(ConfigError, match="'n2'"):
                     add("n2", wrong).result(PATIENCE)
             with pytest.raises(ConfigError, match="must be a str"):
@@ -104,7 +104,7 @@ def test_adding_server_with_malformed_address_is_rejected(tmp_path):
         assert raft.last_index == before
 
 
-@pytest.mark.parametrize("address", GOOD)
+@pytest.mark.parametrize("address", VALID_ADDRESSES)
 def test_valid_addresses_are_accepted(tmp_path, address):
     check_callable(address)
     path = tmp_path / "members.json"
@@ -116,7 +116,9 @@ def test_inmem_network_accepts_plain_words_as_addresses(tmp_path):
     path = tmp_path / "members.json"
     path.write_text('[{"id": "n1", "address": "n1"}]')
     assert read_config_json(path).find("n1").address == "n1"
-    with alone(tmp_path, InmemTransport(InmemNetwork(), "the first"), bootstrap={"n1": "the first"}) as raft:
+    with open_server(
+        tmp_path, InmemTransport(InmemNetwork(), "the first"), bootstrap={"n1": "the first"}
+    ) as raft:
         assert raft.wait_for_leader(PATIENCE).address == "the first"
 
 
@@ -148,32 +150,32 @@ def test_list_of_addresses_is_not_mistaken_for_ipv6_address(separator):
 
 # -- IDs --
 
-ODD = ["n4\r", "n4\n", " n4", "n4 ", "n\t4", "n4\x00", "\ufeffn4", "n4\u200b", "n4\xa0"]
+INVALID_IDS = ["n4\r", "n4\n", " n4", "n4 ", "n\t4", "n4\x00", "\ufeffn4", "n4\u200b", "n4\xa0"]
 
 
-@pytest.mark.parametrize("odd", ODD, ids=ascii)
+@pytest.mark.parametrize("odd", INVALID_IDS, ids=ascii)
 def test_id_with_invisible_character_is_rejected_everywhere(tmp_path, odd):
-    shows = repr(odd).replace("\\", r"\\")
+    pattern = repr(odd).replace("\\", r"\\")
     transport = InmemTransport(InmemNetwork(), "n4:1")
-    with pytest.raises(ConfigError, match=f"{shows}.*Did you mean 'n4'"):
-        alone(tmp_path, transport, id=odd)
-    with pytest.raises(ConfigError, match=shows):
-        alone(tmp_path, transport, id="n1", bootstrap={"n1": "n4:1", odd: "n2:1"})
+    with pytest.raises(ConfigError, match=f"{pattern}.*Did you mean 'n4'"):
+        open_server(tmp_path, transport, id=odd)
+    with pytest.raises(ConfigError, match=pattern):
+        open_server(tmp_path, transport, id="n1", bootstrap={"n1": "n4:1", odd: "n2:1"})
     assert not (tmp_path / "n1").exists()
-    with pytest.raises(ConfigError, match=shows):
+    with pytest.raises(ConfigError, match=pattern):
         store = InmemStore()
         Raft(Config(local_id=odd), Recorder(), store, store, InmemSnapshotStore(), transport)
     path = tmp_path / "members.json"
     path.write_text(json.dumps([{"id": "n1", "address": "n1:1"}, {"id": odd, "address": "n4:1"}]))
-    with pytest.raises(ConfigError, match=shows):
+    with pytest.raises(ConfigError, match=pattern):
         read_config_json(path)
 
 
 def test_adding_server_with_whitespace_in_id_is_rejected(tmp_path):
-    with alone(tmp_path, InmemTransport(InmemNetwork(), "n1:1"), bootstrap={"n1": "n1:1"}) as raft:
+    with open_server(tmp_path, InmemTransport(InmemNetwork(), "n1:1"), bootstrap={"n1": "n1:1"}) as raft:
         raft.wait_for_leader(PATIENCE)
         for add in (raft.add_voter, raft.add_nonvoter):
-            for odd in ODD:
+            for odd in INVALID_IDS:
                 assert "Did you mean 'n4'" in str(add(odd, "n4:1").exception(PATIENCE))
         assert [server.id for server in raft.get_configuration().result().servers] == ["n1"]
 
@@ -194,7 +196,7 @@ def test_directory_with_now_invalid_id_from_earlier_version_still_works(tmp_path
     with closing(LMDBStore(tmp_path / "n1", server_id=odd)) as store:
         store.set(BALLOT_KEY, encode_ballot(Ballot(1)))
         store.store_log(Log(1, 1, LogType.CONFIGURATION, encode_configuration(members)))
-    with alone(tmp_path, InmemTransport(InmemNetwork(), "n4"), id=odd, bootstrap=members) as raft:
+    with open_server(tmp_path, InmemTransport(InmemNetwork(), "n4"), id=odd, bootstrap=members) as raft:
         raft.wait_for_leader(PATIENCE)
         raft.add_nonvoter("n5", "n5").result(PATIENCE)
         raft.remove_server("n5").result(PATIENCE)
@@ -259,14 +261,14 @@ def test_member_files_with_windows_encodings_are_read(tmp_path, encoding):
         ),
         ('["n1:1"]', "its IDs are 'n1:1'.*only addresses.*read_config_json"),
     ],
-    ids=["a slip in its id", "only the lost ones", "itself without a vote", "addresses for ids"],
+    ids=["mistyped ID", "only lost servers", "itself as non-voter", "addresses as IDs"],
 )
 def test_recovery_rejects_configuration_in_which_server_is_not_a_voter(tmp_path, members, says):
     path = tmp_path / "members.json"
     path.write_text(members)
     listed = (read_config_json if "id" in members else read_peers_json)(path)
     transport = InmemTransport(InmemNetwork(), "n1:1")
-    with alone(tmp_path, transport, bootstrap={"n1": "n1:1"}) as raft:
+    with open_server(tmp_path, transport, bootstrap={"n1": "n1:1"}) as raft:
         raft.wait_for_leader(PATIENCE)
         raft.apply(b"kept").result(PATIENCE)
 
@@ -276,7 +278,7 @@ def test_recovery_rejects_configuration_in_which_server_is_not_a_voter(tmp_path,
             recover_cluster(Config(local_id="n1"), Recorder(), *parts, listed)
 
     fsm = Recorder()
-    with alone(tmp_path, InmemTransport(InmemNetwork(), "n1:1"), fsm=fsm) as raft:
+    with open_server(tmp_path, InmemTransport(InmemNetwork(), "n1:1"), fsm=fsm) as raft:
         raft.wait_for_leader(PATIENCE)
         raft.barrier().result(PATIENCE)
         assert fsm.applied == [b"kept"]

@@ -8,7 +8,7 @@ from pyraft import Raft, RaftState
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import PATIENCE, Recorder, config, eventually, leaves_no_thread
 
-WHERE = {"n1": "127.0.0.1:1", "n2": "n2:1", "n3": "n3:1"}
+ADDRESSES = {"n1": "127.0.0.1:1", "n2": "n2:1", "n3": "n3:1"}
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ class Site:
                 self._home / id,
                 id=id,
                 fsm=Recorder(),
-                transport=InmemTransport(self._network, WHERE.get(id, f"{id}:1")),
+                transport=InmemTransport(self._network, ADDRESSES.get(id, f"{id}:1")),
                 bootstrap=members,
                 config=config(seconds),
             )
@@ -39,16 +39,16 @@ class Site:
     def stop(self, id):
         self.servers.pop(id).shutdown().result(PATIENCE)
 
-    def begun(self):
+    def bootstrapped(self):
         return [id for id, raft in self.servers.items() if raft.last_index]
 
-    def works(self):
+    def write_and_list_members(self):
         leader = self.servers["n1"].wait_for_leader(PATIENCE).id
         self.servers[leader].apply(b"x").result(PATIENCE)
         return [server.id for server in self.servers[leader].get_configuration().result().servers]
 
 
-def said(caplog, *texts):
+def warned(caplog, *texts):
     return any(
         all(text in r.getMessage() for text in texts) for r in caplog.records if r.levelname == "WARNING"
     )
@@ -57,73 +57,74 @@ def said(caplog, *texts):
 @pytest.mark.parametrize(
     ("other", "says"),
     [
-        ({**WHERE, "n4": "n4:1"}, "'n4' is missing"),
-        ({id: WHERE[id] for id in ("n2", "n3")}, "'n1' is missing"),
-        ({**WHERE, "n3": "n3.new:1"}, "'n3' is at 'n3"),
-        ({**WHERE, "n1": "localhost:1"}, "'n1' is at"),
+        ({**ADDRESSES, "n4": "n4:1"}, "'n4' is missing"),
+        ({id: ADDRESSES[id] for id in ("n2", "n3")}, "'n1' is missing"),
+        ({**ADDRESSES, "n3": "n3.new:1"}, "'n3' is at 'n3"),
+        ({**ADDRESSES, "n1": "localhost:1"}, "'n1' is at"),
     ],
     ids=["one too many", "one too few", "another address", "localhost"],
 )
 def test_no_server_bootstraps_until_initial_configurations_match(site, caplog, other, says):
     site.start("n2", other)
-    site.start("n1", WHERE)
-    site.start("n3", WHERE)
+    site.start("n1", ADDRESSES)
+    site.start("n3", ADDRESSES)
     eventually(
-        lambda: said(caplog, "'n2' was started with a different initial configuration", says),
-        "n1 or n3 says it",
+        lambda: warned(caplog, "'n2' was started with a different initial configuration", says),
+        "n1 or n3 logs the mismatch",
     )
     eventually(
-        lambda: said(caplog, "' was started with a different initial configuration", says, "id=n2"),
-        "n2 says it",
+        lambda: warned(caplog, "' was started with a different initial configuration", says, "id=n2"),
+        "n2 logs the mismatch",
     )
-    assert site.begun() == []
+    assert site.bootstrapped() == []
 
     site.stop("n2")
-    site.start("n2", WHERE)
+    site.start("n2", ADDRESSES)
 
-    assert site.works() == ["n1", "n2", "n3"]
+    assert site.write_and_list_members() == ["n1", "n2", "n3"]
 
 
 def test_stopped_server_with_other_configuration_does_not_block_bootstrap(site, caplog):
     """A server is started by mistake and then stopped."""
-    two = {id: WHERE[id] for id in ("n1", "n2")}
+    two = {id: ADDRESSES[id] for id in ("n1", "n2")}
     site.start("n1", two)
-    site.start("n3", WHERE)
-    eventually(
-        lambda: said(caplog, "'n3' was started with a different", "id=n1"), "n1 has heard of the other list"
-    )
+    site.start("n3", ADDRESSES)
+    eventually(lambda: warned(caplog, "'n3' was started with a different", "id=n1"), "n1 logs the mismatch")
     site.stop("n3")
     site.start("n2", two)
-    assert site.works() == ["n1", "n2"]
+    assert site.write_and_list_members() == ["n1", "n2"]
 
 
 def test_cluster_bootstrapped_alone_can_add_the_other_servers(site, caplog):
-    site.start("n2", {"n2": WHERE["n2"]})
+    site.start("n2", {"n2": ADDRESSES["n2"]})
     site.servers["n2"].wait_for_leader(PATIENCE)
     site.servers["n2"].apply(b"first").result(PATIENCE)
     for id in ("n1", "n3"):
-        site.start(id, WHERE)
+        site.start(id, ADDRESSES)
     for id in ("n1", "n3"):
-        eventually(lambda id=id: said(caplog, f"add_voter('{id}', '{WHERE[id]}')"), "it names the call")
-    assert site.begun() == ["n2"]
+        eventually(
+            lambda id=id: warned(caplog, f"add_voter('{id}', '{ADDRESSES[id]}')"),
+            "the warning suggests add_voter",
+        )
+    assert site.bootstrapped() == ["n2"]
 
     for id in ("n1", "n3"):
-        site.servers["n2"].add_voter(id, WHERE[id]).result(PATIENCE)
+        site.servers["n2"].add_voter(id, ADDRESSES[id]).result(PATIENCE)
 
-    assert site.works() == ["n2", "n1", "n3"]
+    assert site.write_and_list_members() == ["n2", "n1", "n3"]
 
 
 def test_cluster_bootstrapped_by_mistake_can_be_bootstrapped_again(site, tmp_path, caplog):
-    site.start("n2", {"n2": WHERE["n2"]})
+    site.start("n2", {"n2": ADDRESSES["n2"]})
     site.servers["n2"].wait_for_leader(PATIENCE)
     for id in ("n1", "n3"):
-        site.start(id, WHERE)
+        site.start(id, ADDRESSES)
     for id in ("n1", "n3"):
-        eventually(lambda id=id: said(caplog, f"add_voter('{id}'"), "it has heard of the cluster")
+        eventually(lambda id=id: warned(caplog, f"add_voter('{id}'"), "the server has discovered the cluster")
 
     site.stop("n2")
     (tmp_path / "n2").rename(tmp_path / "away")
-    site.start("n2", WHERE)
+    site.start("n2", ADDRESSES)
 
-    assert site.works() == ["n1", "n2", "n3"]
+    assert site.write_and_list_members() == ["n1", "n2", "n3"]
     assert all(raft.state is not RaftState.SHUTDOWN for raft in site.servers.values())

@@ -33,7 +33,7 @@ def pair(cluster):
     """Return a follower, its leader and the leader's ID, once the follower knows the leader."""
     leader = cluster.leader()
     (follower,) = cluster.followers(leader)
-    eventually(lambda: follower.raft.leader_id == leader.id, "it knows its leader")
+    eventually(lambda: follower.raft.leader_id == leader.id, "the follower knows the leader")
     return follower.raft, leader.raft, leader.id
 
 
@@ -86,12 +86,12 @@ def test_request_times_out_and_in_flight_requests_are_limited(cluster):
     follower, leader, id = pair(cluster)
     gate, inside = threading.Event(), threading.Semaphore(0)
 
-    def think(request):
+    def blocking_handler(request):
         inside.release()
         gate.wait(PATIENCE)
         return request
 
-    leader.answer_with(think)
+    leader.answer_with(blocking_handler)
     with pytest.raises(TransportError, match="no response") as late:
         ask(follower, id, timeout=0.05)
     assert not isinstance(late.value, NotDeliveredError)
@@ -104,22 +104,22 @@ def test_request_times_out_and_in_flight_requests_are_limited(cluster):
     finally:
         gate.set()
     answers = [future.exception(PATIENCE) or future.result() for future in waiting]
-    refused = [answer for answer in answers if isinstance(answer, NotDeliveredError)]
-    assert len(refused) <= 1  # the timed-out request may still hold a slot
+    rejected = [answer for answer in answers if isinstance(answer, NotDeliveredError)]
+    assert len(rejected) <= 1  # the timed-out request may still hold a slot
     assert {a for a in answers if isinstance(a, bytes)} <= {b"%d" % number for number in range(32)}
-    assert len(answers) - len(refused) >= 31
+    assert len(answers) - len(rejected) >= 31
 
 
 def test_shutdown_fails_pending_requests_and_later_ones_are_not_delivered(cluster):
     follower, leader, id = pair(cluster)
     gate, inside = threading.Event(), threading.Event()
 
-    def think(request):
+    def blocking_handler(request):
         inside.set()
         gate.wait(PATIENCE)
         return request
 
-    leader.answer_with(think)
+    leader.answer_with(blocking_handler)
     waiting = follower.ask(id, b"?", PATIENCE)
     assert inside.wait(PATIENCE)
     stopped = leader.shutdown()
@@ -149,14 +149,14 @@ def test_shutdown_from_handler_raises_would_deadlock(cluster):
 def test_blocked_handler_delays_shutdown_only_until_timeout():
     gate, inside = threading.Event(), threading.Event()
 
-    def think(request):
+    def blocking_handler(request):
         inside.set()
         gate.wait(PATIENCE)
         return request
 
     with Cluster(("n1",)) as cluster:
         raft = cluster.start("n1").members["n1"].raft
-        raft.answer_with(think)
+        raft.answer_with(blocking_handler)
         cluster.leader()
         waiting = raft.ask("n1", b"?", PATIENCE)
         assert inside.wait(PATIENCE)

@@ -43,7 +43,7 @@ def full_disk():
     return raft, "no room for the log"
 
 
-LATER = {
+CALLS = {
     "apply": lambda raft: raft.apply(b"2").result(PATIENCE),
     "barrier": lambda raft: raft.barrier().result(PATIENCE),
     "read_index": lambda raft: raft.read_index().result(PATIENCE),
@@ -61,16 +61,16 @@ LATER = {
 
 @pytest.mark.parametrize("die", [failed_state_machine, full_disk])
 def test_every_call_on_failed_server_reports_cause(die):
-    raft, why = die()
-    under_way = raft.apply(b"1")
+    raft, reason = die()
+    in_flight = raft.apply(b"1")
     assert raft.wait_stopped(PATIENCE)
 
-    assert why in str(under_way.exception(PATIENCE))
-    for name, ask in LATER.items():
+    assert reason in str(in_flight.exception(PATIENCE))
+    for name, call in CALLS.items():
         with pytest.raises(RaftError) as raised:
-            ask(raft)
-        assert why in str(raised.value), f"{name}: {raised.value}"
-    with pytest.raises(RaftShutdownError, match=why):
+            call(raft)
+        assert reason in str(raised.value), f"{name}: {raised.value}"
+    with pytest.raises(RaftShutdownError, match=reason):
         raft.start()
 
 

@@ -51,7 +51,7 @@ def test_child_exit_before_or_after_start_does_not_affect_parent(tmp_path, trans
 transport = {transport}
 def fork():
     child = os.fork()
-    if not child: sys.exit(7)  # with all that the end of an interpreter clears away
+    if not child: sys.exit(7)  # runs the normal interpreter cleanup
     assert status_of(child) == 7
 with open_server() as raft:
     raft.wait_for_leader(30)

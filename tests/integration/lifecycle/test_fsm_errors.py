@@ -9,7 +9,7 @@ from pyraft import BatchingFSM, ConfigurationStore, FSMFailedError, NodeFailedEr
 from tests.support.clusters import PATIENCE, Cluster, Recorder, alone, eventually, leaves_no_thread
 
 
-class Picky(Recorder):
+class RejectingFSM(Recorder):
     """An FSM that rejects the same commands on every server."""
 
     def apply(self, log):
@@ -19,7 +19,7 @@ class Picky(Recorder):
 
 
 def test_fsm_exception_is_command_result_and_all_servers_continue():
-    with Cluster(fsm=Picky) as cluster:
+    with Cluster(fsm=RejectingFSM) as cluster:
         leader = cluster.start().leader()
         futures = [leader.raft.apply(command) for command in (b"1", b"bad 2", b"3", b"bad 4", b"5")]
 
@@ -32,11 +32,11 @@ def test_fsm_exception_is_command_result_and_all_servers_continue():
         assert raised.value.args == (b"bad 2",)
         assert futures[1].index == futures[0].index + 1
         for member in cluster.members.values():
-            eventually(lambda fsm=member.fsm: fsm.applied == [b"1", b"3", b"5"], f"{member.id} went on")
+            eventually(lambda fsm=member.fsm: fsm.applied == [b"1", b"3", b"5"], f"{member.id} continued")
             assert member.raft.failure is None
 
 
-class OnlyHere(Recorder):
+class LocallyFailingFSM(Recorder):
     """An FSM that raises ``failure``, if it is set, for one specific command."""
 
     failure: BaseException | None = None
@@ -60,7 +60,7 @@ FATAL = [
 @pytest.mark.parametrize("failure", FATAL, ids=repr)
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_server_local_fsm_failure_stops_only_that_server(where, failure):
-    with leaves_no_thread(), Cluster(fsm=OnlyHere) as cluster:
+    with leaves_no_thread(), Cluster(fsm=LocallyFailingFSM) as cluster:
         leader = cluster.start().leader()
         cluster.write(3)
         victim = leader if where == "leader" else cluster.followers(of=leader)[0]
@@ -95,7 +95,7 @@ def test_server_local_fsm_failure_stops_only_that_server(where, failure):
 
 @pytest.mark.parametrize("fatal", [True, False], ids=["fatal", "not fatal"])
 def test_is_fatal_decides_whether_server_stops(fatal):
-    class Deciding(OnlyHere):
+    class Deciding(LocallyFailingFSM):
         def is_fatal(self, error):
             return fatal
 
@@ -115,11 +115,11 @@ def test_is_fatal_decides_whether_server_stops(fatal):
 
 
 def test_exception_in_is_fatal_stops_server():
-    class Confused(OnlyHere):
+    class BrokenIsFatal(LocallyFailingFSM):
         def is_fatal(self, error):
             raise RuntimeError("is_fatal itself")
 
-    fsm = Confused()
+    fsm = BrokenIsFatal()
     fsm.failure = ValueError("mine")
     raft = alone(fsm)
     error = raft.apply(b"fatal").exception(timeout=PATIENCE)

@@ -28,7 +28,7 @@ class Counter(FSM):
         self.value = int(source.read())
 
 
-class Nothing(FSM):
+class Stateless(FSM):
     def apply(self, log):
         return log.data
 
@@ -63,11 +63,11 @@ def warned(caplog):
     """A function that returns the state machine warnings logged since its last call."""
 
     def warned():
-        said = [
+        messages = [
             record.getMessage() for record in caplog.records if "the state machine" in record.getMessage()
         ]
         caplog.clear()
-        return said
+        return messages
 
     return warned
 
@@ -79,9 +79,10 @@ def test_reopening_server_with_used_fsm_logs_warning(start, warned, wrap):
         assert add_five(raft) == 5
     assert warned() == []
     with start(wrap(old)):
-        (said,) = warned()
+        (message,) = warned()
         assert re.search(
-            r"Counter at 0x.* will receive its commands again\. Create a new instance .*fsm=Counter\(", said
+            r"Counter at 0x.* will receive its commands again\. Create a new instance .*fsm=Counter\(",
+            message,
         )
     with start(wrap(Counter())) as raft:
         assert add_five(raft) == 10
@@ -125,13 +126,13 @@ def test_sharing_fsm_between_servers_logs_warning(start, warned):
         assert add_five(raft) == 5
         assert warned() == []
         with start(fsm, "n2"):
-            (said,) = warned()
-            assert "is also in use by server 'n1'" in said
-            assert "Create a separate instance for each server" in said
+            (message,) = warned()
+            assert "is also in use by server 'n1'" in message
+            assert "Create a separate instance for each server" in message
 
 
 def test_stateless_fsm_can_be_shared(start, warned):
-    fsm = Nothing()
+    fsm = Stateless()
     with start(fsm) as one, start(fsm, "n2") as other:
         assert add_five(one) == add_five(other) == b"5"
     with start(fsm) as again:

@@ -39,7 +39,7 @@ from pyraft.snapshots import DiscardSnapshotStore, InmemSnapshotStore, SnapshotM
 from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
 from tests.support.clusters import ALONE, PATIENCE, Cluster, Gated, Recorder, alone, config, eventually
 
-AT_ONCE = 2.0
+IMMEDIATE = 2.0
 """Upper bound, in seconds, for a call that must not block. It allows for a busy machine."""
 
 
@@ -87,12 +87,12 @@ def outcome(call, raft):
 def test_every_call_before_start_raises_not_started(name):
     raft = not_started()
 
-    with pytest.raises(NotStartedError) as refused:
+    with pytest.raises(NotStartedError) as raised:
         CALLS[name](raft)
 
-    assert isinstance(refused.value, NotAppliedError)
-    assert "n1" in str(refused.value)
-    assert "call start()" in str(refused.value)
+    assert isinstance(raised.value, NotAppliedError)
+    assert "n1" in str(raised.value)
+    assert "call start()" in str(raised.value)
     raft.shutdown().result(timeout=PATIENCE)
 
 
@@ -101,10 +101,10 @@ def test_every_call_after_shutdown_fails_immediately(name):
     raft = alone()
     raft.shutdown().result(timeout=PATIENCE)
 
-    began = time.monotonic()
+    started = time.monotonic()
     error = outcome(CALLS[name], raft)
 
-    assert time.monotonic() - began < AT_ONCE
+    assert time.monotonic() - started < IMMEDIATE
     assert type(error) is RaftShutdownError
     assert error.outcome_unknown is False
     assert "shut down" in str(error)
@@ -191,14 +191,14 @@ def test_timed_out_wait_does_not_cancel_command():
 def test_wait_for_leader_timeout_names_required_voters():
     with Cluster() as cluster:
         cluster.start("n1")
-        with pytest.raises(TimeoutError) as ran_out:
+        with pytest.raises(TimeoutError) as raised:
             cluster.members["n1"].raft.wait_for_leader(timeout=0.05)
         for words in (
             "n1 has no known leader after 0.05 s",
             "quorum of the voters (n1, n2, n3)",
             "reach each other",
         ):
-            assert words in str(ran_out.value)
+            assert words in str(raised.value)
 
         cluster.start()
         cluster.members["n1"].raft.wait_for_leader(timeout=PATIENCE)
@@ -257,7 +257,7 @@ def test_non_numeric_timeout_is_rejected_on_calling_thread(timeout):
 # -- full proposal queue --
 
 
-class Stuck:
+class FullQueue:
     """A leader whose proposal queue is full, so that it accepts no more commands.
 
     Only one entry may be ahead of the FSM. The FSM is blocked on that entry, and the queue holds two more.
@@ -268,7 +268,7 @@ class Stuck:
         self.raft = alone(self.fsm, max_uncommitted_entries=1, max_proposals=2)
         self.futures = [self.raft.apply(b"in the fsm", timeout=PATIENCE)]
         self.fsm.inside.wait(PATIENCE)
-        eventually(lambda: not self.raft.metrics()["proposals_waiting"], "it was taken")
+        eventually(lambda: not self.raft.metrics()["proposals_waiting"], "the command left the queue")
         self.futures += [self.raft.apply(b"waits %d" % n, timeout=PATIENCE) for n in range(2)]
 
     def finish(self, *applied):
@@ -280,7 +280,7 @@ class Stuck:
 
 
 def test_apply_on_full_queue_waits_until_its_timeout():
-    stuck = Stuck()
+    stuck = FullQueue()
 
     error = stuck.raft.apply(b"one too many", timeout=0.05).exception(timeout=0)
 
@@ -293,9 +293,9 @@ def test_apply_on_full_queue_waits_until_its_timeout():
 
 
 def test_blocked_apply_proceeds_once_queue_has_capacity():
-    stuck = Stuck()
+    stuck = FullQueue()
     got = concurrent.futures.ThreadPoolExecutor(1).submit(stuck.raft.apply, b"patient", None)
-    eventually(lambda: stuck.raft._proposals._waiting, "it waits for room")
+    eventually(lambda: stuck.raft._proposals._waiting, "the caller waits for capacity")
 
     stuck.fsm.gate.set()
 
@@ -304,9 +304,9 @@ def test_blocked_apply_proceeds_once_queue_has_capacity():
 
 
 def test_blocked_apply_fails_on_shutdown():
-    stuck = Stuck()
+    stuck = FullQueue()
     got = concurrent.futures.ThreadPoolExecutor(1).submit(stuck.raft.apply, b"too late", None)
-    eventually(lambda: stuck.raft._proposals._waiting, "it waits for room")
+    eventually(lambda: stuck.raft._proposals._waiting, "the caller waits for capacity")
 
     stopped = stuck.raft.shutdown()
 
@@ -319,22 +319,22 @@ def test_blocked_apply_fails_on_shutdown():
 
 def test_apply_from_callback_on_full_queue_fails_immediately():
     """The callback runs on the FSM thread, so waiting for capacity would prevent the queue from draining."""
-    stuck = Stuck()
+    stuck = FullQueue()
     seen = []
 
     def again(done):
-        began = time.monotonic()
+        started = time.monotonic()
         for n in range(3):
             future = stuck.raft.apply(b"again %d" % n, timeout=None)
-            seen.append((time.monotonic() - began, future.done() and future.exception()))
+            seen.append((time.monotonic() - started, future.done() and future.exception()))
 
     # The queue stays full while this callback runs.
     stuck.futures[0].add_done_callback(again)
     stuck.fsm.gate.set()
-    eventually(lambda: len(seen) == 3, "the callback came back")
+    eventually(lambda: len(seen) == 3, "the callback returned")
 
     for seconds, error in seen:
-        assert seconds < AT_ONCE
+        assert seconds < IMMEDIATE
         assert type(error) is EnqueueTimeoutError
         assert "pyraft-n1-fsm" in str(error)
         assert "from another thread" in str(error)
@@ -354,12 +354,12 @@ def test_callback_may_apply_while_queue_has_capacity():
 
 
 def test_apply_on_asyncio_loop_with_full_queue_fails_immediately():
-    stuck = Stuck()
+    stuck = FullQueue()
 
     async def client():
-        began = time.monotonic()
+        started = time.monotonic()
         future = stuck.raft.apply(b"from a coroutine", timeout=None)
-        assert time.monotonic() - began < AT_ONCE
+        assert time.monotonic() - started < IMMEDIATE
         assert future.done()
         with pytest.raises(EnqueueTimeoutError, match="asyncio loop"):
             await future
@@ -372,13 +372,13 @@ def test_apply_on_asyncio_loop_with_full_queue_fails_immediately():
 
 
 def test_awaiting_apply_returns_fsm_result_or_raises_its_exception():
-    class Picky(Recorder):
+    class RejectingFSM(Recorder):
         def apply(self, log):
             if log.data == b"bad":
                 raise KeyError("bad")
             return super().apply(log)
 
-    raft = alone(Picky())
+    raft = alone(RejectingFSM())
 
     async def client():
         assert await raft.apply(b"one") == 1
@@ -427,7 +427,7 @@ def test_blocking_calls_on_asyncio_loop_are_rejected_and_await_works():
         await raft.shutdown()  # shutdown() does not block, and its future is awaitable
 
     asyncio.run(client())
-    eventually(lambda: raft.state is RaftState.SHUTDOWN, "it is down")
+    eventually(lambda: raft.state is RaftState.SHUTDOWN, "the server has shut down")
 
 
 def test_closed_event_loop_does_not_affect_server():
@@ -450,7 +450,7 @@ def test_closed_event_loop_does_not_affect_server():
 # -- inside the FSM and in callbacks -------------------------------------------------------------------
 
 
-class Inside(Recorder):
+class JobFSM(Recorder):
     """An FSM that calls ``job`` inside ``apply()`` and returns its result."""
 
     job = staticmethod(lambda: None)
@@ -473,7 +473,7 @@ FORBIDDEN = {
 
 @pytest.mark.parametrize("what", FORBIDDEN)
 def test_waiting_inside_apply_raises_instead_of_deadlocking(what):
-    fsm = Inside()
+    fsm = JobFSM()
     raft = alone(fsm)
     own = concurrent.futures.Future()
     fsm.job = lambda: FORBIDDEN[what](raft, own.result(timeout=PATIENCE))
@@ -494,7 +494,7 @@ def test_waiting_inside_apply_raises_instead_of_deadlocking(what):
 
 
 def test_command_may_be_proposed_inside_apply_without_waiting():
-    fsm = Inside()
+    fsm = JobFSM()
     raft = alone(fsm)
     inner = []
 
@@ -526,7 +526,7 @@ def test_waiting_in_callback_on_notify_thread_raises():
 
     raft.bootstrap_cluster(Configuration((Server("n1", "n1.test:1"),))).add_done_callback(wait)
 
-    eventually(lambda: len(found) == 3, "the callback came back")
+    eventually(lambda: len(found) == 3, "the callback returned")
     assert type(found[0]) in (WouldDeadlockError, NotLeaderError)  # the election may still be in progress
     assert [type(error) for error in found[1:]] == [WouldDeadlockError] * 2
     assert "pyraft-n1-notify" in str(found[1])
@@ -544,7 +544,7 @@ def test_exception_in_callback_affects_neither_server_nor_other_callbacks(caplog
     for callback in (explode, lambda done: sys.exit(3), called.append):
         future.add_done_callback(callback)
     future.result(timeout=PATIENCE)
-    eventually(lambda: called, "the callbacks after it are called")
+    eventually(lambda: called, "later callbacks are called")
     raft.apply(b"y").result(timeout=PATIENCE)
     assert "a callback's own trouble" in caplog.text
     raft.shutdown().result(timeout=PATIENCE)
@@ -584,7 +584,7 @@ if child == 0:
                 call()
             except RaftError as error:
                 assert "forked" in str(error), error
-                # Waiting for a future of the parent's is refused as any wait that cannot end.
+                # Waiting for a future of the parent is rejected like any wait that cannot end.
                 assert isinstance(error, WouldDeadlockError if number > 7 else ForkedProcessError), error
             else:
                 raise AssertionError(f"call {{number}} did not raise")
@@ -620,7 +620,7 @@ while True:
     time.sleep(0.01)
 assert status == 0, status
 
-# The parent goes on, and still holds its directory.
+# The parent continues and still holds its directory.
 fsm.gate.set()
 assert pending.result(timeout=20) == 1
 assert raft.apply(b"after the fork").result(timeout=20) == 2
@@ -676,11 +676,13 @@ def test_commands_waiting_for_capacity_fail_when_leader_steps_down():
         cluster.write()
         cluster.lose_entries()  # heartbeats get through, so the leader stays but commits nothing
         in_log = [leader.raft.apply(b"in the log %d" % n, timeout=PATIENCE) for n in range(4)]
-        eventually(lambda: leader.raft.last_index - leader.raft.applied_index >= 4, "there is no room")
+        eventually(
+            lambda: leader.raft.last_index - leader.raft.applied_index >= 4, "the in-flight limit is reached"
+        )
         queued = [leader.raft.apply(b"queued %d" % n, timeout=0) for n in range(4)]
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
             waits = pool.submit(leader.raft.apply, b"waits", None)
-            eventually(lambda: leader.raft._proposals._waiting, "one more waits for room")
+            eventually(lambda: leader.raft._proposals._waiting, "another caller waits for capacity")
 
             cluster.cut_off(leader.id)
 

@@ -15,33 +15,33 @@ class Writer:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self.failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="writer")
         self._thread.start()
 
     def _run(self) -> None:
         try:
-            while not self._over.is_set():
+            while not self._stopped.is_set():
                 self._cluster.write(1)
         except BaseException as error:
             self.failure = error
 
-    def goes_on(self, count: int = 20) -> None:
+    def wait_for_writes(self, count: int = 20) -> None:
         """Wait until ``count`` more writes have been acknowledged."""
         target = len(self._cluster.acknowledged) + count
         eventually(
             lambda: self.failure is not None or len(self._cluster.acknowledged) >= target,
-            f"writes go on: {self._cluster.describe()}",
+            f"writes continue: {self._cluster.describe()}",
         )
         assert self.failure is None, self.failure
 
     def stop(self) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join(PATIENCE)
 
 
-def hand_over(cluster: Cluster) -> None:
+def transfer_leadership(cluster: Cluster) -> None:
     old = cluster.leader()
     try:
         old.raft.leadership_transfer().result(PATIENCE)
@@ -64,17 +64,17 @@ def test_membership_changes_and_restarts_under_writes_lose_nothing(tmp_path):
         cluster.leader()
         writer = Writer(cluster)
         try:
-            writer.goes_on(60)
+            writer.wait_for_writes(60)
             new = cluster.join("n4")
             cluster.change(lambda raft: raft.add_voter("n4", new.address))
-            writer.goes_on()
-            hand_over(cluster)
-            writer.goes_on()
+            writer.wait_for_writes()
+            transfer_leadership(cluster)
+            writer.wait_for_writes()
             snapshot_everywhere(cluster)
-            leaver = next(m for m in cluster.members.values() if m is not cluster.leader())
-            cluster.change(lambda raft: raft.remove_server(leaver.id))
-            cluster.stop(leaver.id)
-            writer.goes_on()
+            removed = next(m for m in cluster.members.values() if m is not cluster.leader())
+            cluster.change(lambda raft: raft.remove_server(removed.id))
+            cluster.stop(removed.id)
+            writer.wait_for_writes()
 
             wiped = next(m for m in cluster.members.values() if m.runs and m is not cluster.leader())
             cluster.change(lambda raft: raft.remove_server(wiped.id))
@@ -83,15 +83,15 @@ def test_membership_changes_and_restarts_under_writes_lose_nothing(tmp_path):
             wiped.joins = True
             cluster.start(wiped.id)
             cluster.change(lambda raft: raft.add_voter(wiped.id, wiped.address))
-            writer.goes_on()
+            writer.wait_for_writes()
 
             for member in [m for m in cluster.members.values() if m.runs]:  # rolling restart
                 cluster.stop(member.id)
                 cluster.start(member.id)
-                writer.goes_on()
+                writer.wait_for_writes()
         finally:
             writer.stop()
 
-        staying = [id for id in cluster.members if id != leaver.id]
+        staying = [id for id in cluster.members if id != removed.id]
         cluster.check_nothing_lost(*staying)
         assert len({tuple(cluster.members[id].fsm.applied) for id in staying}) == 1

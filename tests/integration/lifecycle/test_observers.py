@@ -40,7 +40,7 @@ from tests.support.nodes import (
 )
 
 
-def watching(raft, *kinds, capacity=1000):
+def observe(raft, *kinds, capacity=1000):
     """Register and return an observer of ``raft`` for the given observation types."""
     observer = Observer(lambda seen: isinstance(seen, kinds), capacity)
     raft.register_observer(observer)
@@ -53,7 +53,7 @@ def seen(observer, count):
 
 def test_each_state_change_is_observed_once():
     with stage() as s:
-        observer = watching(s.raft, RaftState)
+        observer = observe(s.raft, RaftState)
         s.make_it_lead()
         s.s3.sends(append_request(s.raft.term + 1, leader="s3"))
         s.s3.sends(append_request(s.raft.term, leader="s3"))  # no change
@@ -65,7 +65,7 @@ def test_each_state_change_is_observed_once():
 
 def test_leader_changes_are_observed():
     with stage() as s:
-        observer = watching(s.raft, LeaderObservation)
+        observer = observe(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
         s.s2.sends(append_request(2, leader="s2"))
         s.s3.sends(append_request(3, leader="s3"))
@@ -75,7 +75,7 @@ def test_leader_changes_are_observed():
 
 def test_loss_of_silent_leader_is_observed():
     with stage(votes=False, heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3) as s:
-        observer = watching(s.raft, LeaderObservation)
+        observer = observe(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
 
         assert seen(observer, 2) == [LeaderObservation("s2", "s2"), LeaderObservation(None, None)]
@@ -84,7 +84,7 @@ def test_loss_of_silent_leader_is_observed():
 def test_vote_in_later_term_clears_known_leader():
     # The long timeouts rule out an election, so only the vote can cause the observation.
     with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0) as s:
-        observer = watching(s.raft, LeaderObservation)
+        observer = observe(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
         s.s3.sends(vote_request(3, last=(9, 2), candidate="s3", transfer=True))
 
@@ -94,7 +94,7 @@ def test_vote_in_later_term_clears_known_leader():
 def test_leader_step_down_is_observed():
     with stage() as s:
         s.make_it_lead()
-        observer = watching(s.raft, LeaderObservation)
+        observer = observe(s.raft, LeaderObservation)
         s.s3.sends(vote_request(s.raft.term + 1, last=(99, 99), candidate="s3", transfer=True))
 
         assert seen(observer, 1) == [LeaderObservation(None, None)]
@@ -102,7 +102,7 @@ def test_leader_step_down_is_observed():
 
 def test_leader_reports_start_and_end_of_replication_to_peers():
     with stage(catch_up_rounds=0) as s:
-        observer = watching(s.raft, PeerObservation)
+        observer = observe(s.raft, PeerObservation)
         s.make_it_lead()
         assert seen(observer, 2) == [PeerObservation(Server("s2", "s2")), PeerObservation(Server("s3", "s3"))]
 
@@ -115,23 +115,23 @@ def test_leader_reports_start_and_end_of_replication_to_peers():
 
 def test_every_vote_request_is_observed_regardless_of_outcome():
     with stage() as s:
-        observer = watching(s.raft, RequestVoteRequest, RequestPreVoteRequest)
-        asked = [
+        observer = observe(s.raft, RequestVoteRequest, RequestPreVoteRequest)
+        requests = [
             vote_request(2, last=(1, 1)),
             pre_vote_request(3, last=(1, 1), candidate="s3"),
             vote_request(9, last=(99, 9), candidate="s9"),  # from a non-member
             vote_request(1, last=(1, 1), candidate="s3"),  # with a stale term
         ]
-        for request in asked:
+        for request in requests:
             s.s2.sends(request)
 
-        assert seen(observer, 4) == asked
+        assert seen(observer, 4) == requests
 
 
 def test_failed_and_resumed_heartbeats_are_observed():
     with stage(heartbeat_timeout=2.0, election_timeout=30.0, leader_lease_timeout=2.0) as s:
-        failed = watching(s.raft, FailedHeartbeatObservation)
-        resumed = watching(s.raft, ResumedHeartbeatObservation)
+        failed = observe(s.raft, FailedHeartbeatObservation)
+        resumed = observe(s.raft, ResumedHeartbeatObservation)
         s.make_it_lead()
         s.s3.mute = True
 
@@ -146,15 +146,15 @@ def test_failed_and_resumed_heartbeats_are_observed():
 
 def test_full_observer_drops_and_counts_newest_observations():
     with stage() as s:
-        observer = watching(s.raft, RequestVoteRequest, capacity=2)
-        later = watching(s.raft, RequestVoteRequest)
-        asked = [vote_request(1, last=(0, 0), candidate=f"s{n}") for n in range(5)]
-        for request in asked:
+        observer = observe(s.raft, RequestVoteRequest, capacity=2)
+        later = observe(s.raft, RequestVoteRequest)
+        requests = [vote_request(1, last=(0, 0), candidate=f"s{n}") for n in range(5)]
+        for request in requests:
             s.s2.sends(request)
-        assert seen(later, 5) == asked
+        assert seen(later, 5) == requests
 
         assert (observer.observed_total, observer.dropped_total) == (2, 3)
-        assert seen(observer, 2) == asked[:2]
+        assert seen(observer, 2) == requests[:2]
 
 
 def test_blocked_filter_blocks_only_observer_thread():
@@ -170,7 +170,7 @@ def test_blocked_filter_blocks_only_observer_thread():
 def test_exception_in_filter_does_not_affect_other_observers(caplog, fails):
     with stage() as s:
         s.raft.register_observer(Observer(fails))
-        good = watching(s.raft, LeaderObservation)
+        good = observe(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
 
         assert good.get(PATIENCE) == LeaderObservation("s2", "s2")
@@ -180,7 +180,7 @@ def test_exception_in_filter_does_not_affect_other_observers(caplog, fails):
 def test_observer_sees_only_events_while_registered():
     with stage() as s:
         s.s2.sends(append_request(2, leader="s2"))
-        observer = watching(s.raft, LeaderObservation)
+        observer = observe(s.raft, LeaderObservation)
         s.raft.register_observer(observer)  # registering is idempotent
         s.s3.sends(append_request(3, leader="s3"))
         assert observer.get(PATIENCE) == LeaderObservation("s3", "s3")
@@ -206,14 +206,14 @@ def test_invalid_observer_usage_is_rejected():
     with pytest.raises(RaftError, match=r"pass it to Raft.register_observer\(\) first"):
         Observer().get(0)
     with stage() as s:
-        observer = watching(s.raft, LeaderObservation)
+        observer = observe(s.raft, LeaderObservation)
         with pytest.raises(TimeoutError, match="no observation arrived within 0 s"):
             observer.get(0)
 
 
 def test_shutdown_wakes_thread_waiting_for_observation():
     with stage() as s:
-        observer = watching(s.raft, PeerObservation)
+        observer = observe(s.raft, PeerObservation)
         got = []
         thread = threading.Thread(target=lambda: got.extend(observer))
         thread.start()
@@ -223,16 +223,16 @@ def test_shutdown_wakes_thread_waiting_for_observation():
         thread.join(PATIENCE)
         assert not thread.is_alive()
         assert got == []
-        late = watching(s.raft, PeerObservation)
+        late = observe(s.raft, PeerObservation)
         assert list(late) == []
 
 
 def test_observer_of_two_servers_ends_with_the_last_one():
-    with stage() as one, stage() as other, stage() as stranger:
-        observer = watching(one.raft, LeaderObservation)
+    with stage() as one, stage() as other, stage() as unrelated:
+        observer = observe(one.raft, LeaderObservation)
         other.raft.register_observer(observer)
 
-        stranger.raft.deregister_observer(observer)
+        unrelated.raft.deregister_observer(observer)
         with pytest.raises(TimeoutError):
             observer.get(0)
         one.raft.shutdown().result(PATIENCE)
@@ -252,17 +252,17 @@ def test_get_keeps_waiting_if_another_thread_takes_observation():
             return super().popleft()
 
     with stage() as s:
-        observer = watching(s.raft, LeaderObservation)
+        observer = observe(s.raft, LeaderObservation)
         observer._waiting = Contended(["seen"])
 
         with pytest.raises(TimeoutError):
             observer.get(0)
 
 
-@pytest.mark.parametrize("subscribe", [lambda raft: watching(raft, RaftState), Raft.leadership_changes])
+@pytest.mark.parametrize("subscribe", [lambda raft: observe(raft, RaftState), Raft.leadership_changes])
 def test_iterating_on_asyncio_loop_raises_instead_of_ending(subscribe):
-    async def main(news):
-        for _ in news:
+    async def main(subscription):
+        for _ in subscription:
             pass
 
     with stage() as s, pytest.raises(WouldDeadlockError):
@@ -303,7 +303,7 @@ def test_leadership_subscriptions_are_independent():
 
 # -- stats and status --------------------------------------------------------------------------
 
-HASHICORPS_KEYS = {
+HASHICORP_KEYS = {
     "state",
     "term",
     "last_log_index",
@@ -329,7 +329,7 @@ def test_stats_has_exactly_hashicorp_keys_and_string_values():
     with stage() as s:
         for role in ("follower", "leader"):
             stats = s.raft.stats()
-            assert set(stats) == HASHICORPS_KEYS, role
+            assert set(stats) == HASHICORP_KEYS, role
             assert all(isinstance(value, str) for value in stats.values()), role
             if role == "follower":
                 assert (stats["state"], stats["last_contact"], stats["num_peers"]) == (
@@ -377,7 +377,7 @@ def test_status_reports_typed_server_and_peer_state():
         s.make_it_lead()
         s.raft.apply(b"x").result(PATIENCE)
         s.raft.barrier().result(PATIENCE)
-        eventually(lambda: s.s2.matched == s.s3.matched == s.raft.last_index, "both have it")
+        eventually(lambda: s.s2.matched == s.s3.matched == s.raft.last_index, "both followers have the entry")
         eventually(lambda: all(p.match == s.raft.last_index for p in s.raft.status().peers.values()), "known")
         status = s.raft.status()
 
@@ -401,14 +401,14 @@ def test_status_reads_configuration_and_its_index_atomically(monkeypatch):
     with stage() as s:
         state, before = s.raft._state, s.raft._state.configurations
         removed = Configurations(voters("s1", "s2"), 7, before.latest, before.latest_index)
-        looks = iter([removed])
+        reads = iter([removed])
 
-        class Cut:
+        class TruncatedState:
             def __getattr__(self, name):
-                return next(looks, before) if name == "configurations" else getattr(state, name)
+                return next(reads, before) if name == "configurations" else getattr(state, name)
 
         with monkeypatch.context() as patch:
-            patch.setattr(s.raft, "_state", Cut())
+            patch.setattr(s.raft, "_state", TruncatedState())
             status = s.raft.status()
 
         assert (status.configuration, status.configuration_index) == (voters("s1", "s2"), 7)
@@ -422,7 +422,7 @@ def test_status_counts_uncommitted_and_in_flight_entries():
         for n in range(3):
             s.raft.apply(b"%d" % n)
 
-        eventually(lambda: s.raft.status().uncommitted_entries == 3, "three wait for a majority")
-        eventually(lambda: s.raft.status().peers["s2"].in_flight >= 1, "and are on their way")
+        eventually(lambda: s.raft.status().uncommitted_entries == 3, "three entries are uncommitted")
+        eventually(lambda: s.raft.status().peers["s2"].in_flight >= 1, "entries are in flight")
         s.s2.let_go()
         eventually(lambda: s.raft.status().uncommitted_entries == 0, "committed")

@@ -19,7 +19,7 @@ SETTINGS = {
     "snapshot_threshold": 30,
     "trailing_logs": 10,
 }
-CUT_SHORT = {"trailing_logs": 0, "snapshot_interval": 3600.0}
+MANUAL_SNAPSHOTS = {"trailing_logs": 0, "snapshot_interval": 3600.0}
 """Settings under which snapshots are taken only on request and the log keeps no entry that they cover."""
 
 
@@ -37,15 +37,15 @@ def test_multiprocess_cluster_lifecycle_under_writes_loses_nothing(tmp_path):
 
         cluster.join("n4")
         writer.goes_on()
-        hand_over(cluster)
+        transfer_leadership(cluster)
         writer.goes_on()
         for server in cluster.running.values():
             assert server.ask("snapshot") > 0
         writer.goes_on()
 
-        leaver = follower(cluster)
-        cluster.change("remove_server", leaver)
-        cluster.stop(leaver)
+        removed = follower(cluster)
+        cluster.change("remove_server", removed)
+        cluster.stop(removed)
         writer.goes_on()
 
         killed = cluster.leader().id
@@ -65,7 +65,7 @@ def test_multiprocess_cluster_lifecycle_under_writes_loses_nothing(tmp_path):
         check(cluster, writer.acknowledged)
 
 
-def hand_over(cluster):
+def transfer_leadership(cluster):
     """Transfer leadership, tolerating an election that a busy machine triggers first."""
     answer = cluster.leader().ask("change", "leadership_transfer")
     assert answer in ("ok", "TransferFailedError", "NotLeaderError")
@@ -86,7 +86,7 @@ def check(cluster, acknowledged):
 
 
 MIB = 200  # size of the state
-MOST_EXTRA_MIB = 64
+MAX_EXTRA_MIB = 64
 
 
 @pytest.mark.slow
@@ -95,7 +95,7 @@ MOST_EXTRA_MIB = 64
 @pytest.mark.parametrize("transport", ["grpc", "tcp"])
 def test_large_state_reaches_new_server_with_bounded_memory(tmp_path, transport):
     """The snapshot is taken, restored, sent, received and restored again without ever being fully in memory."""
-    with Processes(tmp_path, fsm="vast", transport=transport, **(SETTINGS | CUT_SHORT)) as cluster:
+    with Processes(tmp_path, fsm="vast", transport=transport, **(SETTINGS | MANUAL_SNAPSHOTS)) as cluster:
         cluster.begin("n1")
         leader = cluster.leader()
         before = leader.ask("measure")
@@ -114,14 +114,14 @@ def test_large_state_reaches_new_server_with_bounded_memory(tmp_path, transport)
 
         check_memory("sending it", leader.ask("peak") - before_sending)
         check_memory("receiving it", new.ask("peak") - before_receiving)
-        assert new.ask("status")["snapshot"] >= taken, "it came as a snapshot"
+        assert new.ask("status")["snapshot"] >= taken, "the state must arrive as a snapshot"
         index = leader.ask("last_index")
         assert leader.ask("digest", index) == new.ask("digest", index) == expected_digest()
 
 
 def check_memory(what, extra):
     print(f"{what}: {extra / 2**20:.1f} MiB")
-    assert extra < MOST_EXTRA_MIB << 20, f"{what} took {extra >> 20} MiB of memory for {MIB} MiB of state"
+    assert extra < MAX_EXTRA_MIB << 20, f"{what} took {extra >> 20} MiB of memory for {MIB} MiB of state"
 
 
 def expected_digest():

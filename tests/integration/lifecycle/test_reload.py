@@ -86,7 +86,7 @@ def test_follower_campaigns_according_to_shorter_timeouts():
             replace(s.raft.reloadable_config(), heartbeat_timeout=0.02, election_timeout=0.02)
         )
 
-        comes_true(lambda: s.raft.metrics()["elections_total"] > 0, "it stands")
+        comes_true(lambda: s.raft.metrics()["elections_total"] > 0, "the follower campaigns")
 
 
 def test_reload_does_not_make_follower_with_leader_campaign():
@@ -110,10 +110,12 @@ def test_leader_sends_heartbeats_according_to_shorter_timeouts():
 
         s.raft.reload_config(replace(s.raft.reloadable_config(), heartbeat_timeout=1.0, election_timeout=1.0))
 
-        comes_true(lambda: leadership.config.heartbeat_timeout == 1.0, "its threads see it")
+        comes_true(
+            lambda: leadership.config.heartbeat_timeout == 1.0, "the leader's threads use the new config"
+        )
         s.s2.requests.clear()
         assert s.raft.verify_leader().exception(PATIENCE) is None
-        comes_true(lambda: len(s.s2.received(AppendEntriesRequest)) >= 3, "it beats")
+        comes_true(lambda: len(s.s2.received(AppendEntriesRequest)) >= 3, "heartbeats are sent")
 
 
 def test_snapshot_thread_uses_new_threshold_and_interval():
@@ -127,8 +129,8 @@ def test_snapshot_thread_uses_new_threshold_and_interval():
             replace(raft.reloadable_config(), snapshot_interval=0.01, snapshot_threshold=5, trailing_logs=2)
         )
 
-        eventually(lambda: raft.status().snapshot_index >= 5, "it takes one")
-        eventually(lambda: raft.status().first_index > 1, "and cuts the log as the new setting says")
+        eventually(lambda: raft.status().snapshot_index >= 5, "a snapshot is taken")
+        eventually(lambda: raft.status().first_index > 1, "the log is compacted")
         assert raft.status().last_index - raft.status().first_index + 1 >= 2
 
 
@@ -144,5 +146,6 @@ def test_concurrent_reloads_leave_one_consistent_config():
         last = s.raft.reloadable_config()
         assert last in wanted
         comes_true(
-            lambda: s.raft._node.context.config.trailing_logs == last.trailing_logs, "the same everywhere"
+            lambda: s.raft._node.context.config.trailing_logs == last.trailing_logs,
+            "the main thread uses the same config",
         )

@@ -81,12 +81,12 @@ def test_shutdown_resolves_applying_logged_and_queued_commands():
         raft = alone(fsm, max_uncommitted_entries=8, max_append_entries=4)
         futures = [raft.apply(b"%d" % n) for n in range(30)] + [raft.barrier()]
         fsm.inside.wait(PATIENCE)
-        eventually(lambda: raft.commit_index > 4, "some more are committed")
+        eventually(lambda: raft.commit_index > 4, "more entries are committed")
 
         stopped = raft.shutdown()
         # Commands that never reached the log fail before the FSM returns.
         assert error_of(futures[-1]).outcome_unknown is False
-        eventually(lambda: raft._node.context.fsm.stopping, "the end has come to the FSM's thread")
+        eventually(lambda: raft._node.context.fsm.stopping, "the FSM thread is stopping")
         fsm.gate.set()
         stopped.result(timeout=PATIENCE)
 
@@ -98,9 +98,7 @@ def test_shutdown_resolves_applying_logged_and_queued_commands():
         unknown = [error.outcome_unknown for error in errors]
         assert True in unknown
         assert False in unknown
-        assert unknown == sorted(unknown, reverse=True), (
-            "in order: first what is in the log, then what is not"
-        )
+        assert unknown == sorted(unknown, reverse=True), "logged commands must come before unlogged ones"
 
 
 def test_shutdown_resolves_in_flight_commands_on_leader_without_quorum():
@@ -180,12 +178,12 @@ def test_shutdown_resolves_futures_queued_on_notify_thread():
             busy.set()
             go_on.wait(PATIENCE)
 
-        nobody = Configuration((Server("n2", "n2.test:1"),))
-        raft.bootstrap_cluster(nobody).add_done_callback(block)
+        without_n1 = Configuration((Server("n2", "n2.test:1"),))
+        raft.bootstrap_cluster(without_n1).add_done_callback(block)
         assert busy.wait(PATIENCE)
-        futures = [raft.bootstrap_cluster(nobody) for _ in range(5)]
+        futures = [raft.bootstrap_cluster(without_n1) for _ in range(5)]
         stopped = raft.shutdown()
-        eventually(lambda: raft.state is RaftState.SHUTDOWN, "it is on its way down")
+        eventually(lambda: raft.state is RaftState.SHUTDOWN, "shutdown has started")
         assert not any(future.done() for future in futures)
         go_on.set()
         stopped.result(timeout=PATIENCE)
@@ -200,7 +198,7 @@ def test_every_future_is_done_before_shutdown_completes(tmp_path):
         leader.raft.shutdown().add_done_callback(
             lambda _: done_before.extend(future.done() for future in futures)
         )
-        eventually(lambda: done_before, "it is down")
+        eventually(lambda: done_before, "the server has shut down")
         assert all(done_before)
 
 
@@ -210,7 +208,7 @@ def test_every_future_is_done_before_shutdown_completes(tmp_path):
 def test_shutdown_before_start_releases_resources_and_wakes_waiters(tmp_path):
     network = InmemNetwork()
 
-    def open_it():
+    def open_server():
         return Raft.open(
             str(tmp_path),
             id="n1",
@@ -220,17 +218,17 @@ def test_shutdown_before_start_releases_resources_and_wakes_waiters(tmp_path):
             config=config(ALONE),
         )
 
-    raft = open_it()
+    raft = open_server()
     with leaves_no_thread():
         waiting = concurrent.futures.ThreadPoolExecutor(1)
         waits = waiting.submit(raft.wait_stopped, PATIENCE)
-        eventually(lambda: raft._node._stop_waiters.signals, "somebody waits")
+        eventually(lambda: raft._node._stop_waiters.signals, "a thread is waiting")
         assert raft.shutdown() is raft.shutdown()
         raft.shutdown().result(timeout=PATIENCE)
         assert waits.result(timeout=PATIENCE) is True
         waiting.shutdown()
     assert raft.state is RaftState.SHUTDOWN
-    open_it().shutdown().result(timeout=PATIENCE)
+    open_server().shutdown().result(timeout=PATIENCE)
 
 
 def test_shutdown_is_idempotent_even_after_with_block():
@@ -292,7 +290,7 @@ def test_shutdown_during_elections_leaves_no_thread():
                 lambda cluster=cluster: all(
                     m.raft.state is RaftState.CANDIDATE for m in cluster.members.values()
                 ),
-                "all stand",
+                "all servers are candidates",
             )
             threading.Event().wait(pause)  # vary the point within the election round
 
@@ -312,7 +310,7 @@ def test_shutdown_of_cluster_under_load_resolves_every_future(tmp_path):
         clients = [threading.Thread(target=client) for _ in range(3)]
         for one in clients:
             one.start()
-        eventually(lambda: leader.raft.commit_index > 50, "it is under load")
+        eventually(lambda: leader.raft.commit_index > 50, "the leader is under load")
         cluster.stop("n1", "n2", "n3")
         over.set()
         for one in clients:
@@ -376,19 +374,19 @@ def test_queued_change_fails_if_replication_thread_cannot_start(change):
         queued = getattr(raft, change)("n3", "n3.test:1")
 
         assert isinstance(error_of(first), EnqueueTimeoutError)
-        refused = error_of(queued)
-        assert isinstance(refused, RaftShutdownError) and refused.__cause__ is raft.failure
+        rejected = error_of(queued)
+        assert isinstance(rejected, RaftShutdownError) and rejected.__cause__ is raft.failure
         assert isinstance(raft.failure.__cause__, RuntimeError)
         assert raft.wait_stopped(timeout=PATIENCE)
 
 
 def test_start_fails_cleanly_if_transport_rejects_server():
-    class Refusing(InmemTransport):
+    class RejectingTransport(InmemTransport):
         def attach(self, raft):
             raise TransportError("not for this one")
 
     network = InmemNetwork()
-    raft = Raft(*parts(Refusing(network, "n1.test:1")))
+    raft = Raft(*parts(RejectingTransport(network, "n1.test:1")))
     with leaves_no_thread(), pytest.raises(TransportError, match="not for this one"):
         raft.start()
     assert raft.wait_stopped(timeout=0)
@@ -461,11 +459,13 @@ def test_blocked_persist_fails_shutdown_and_pending_snapshots():
         def release(self):
             pass
 
-    class Stubborn(Recorder):
+    class BlockingSnapshotFSM(Recorder):
         def snapshot(self):
             return Stuck()
 
-    with Cluster(["n1"], settings=config(ALONE), fsm=Stubborn, make_snapshots=InmemSnapshotStore) as cluster:
+    with Cluster(
+        ["n1"], settings=config(ALONE), fsm=BlockingSnapshotFSM, make_snapshots=InmemSnapshotStore
+    ) as cluster:
         cluster.start().write(1)
         raft = cluster.leader().raft
         running = raft.snapshot()
@@ -481,7 +481,7 @@ def test_blocked_persist_fails_shutdown_and_pending_snapshots():
                 assert type(future.exception(timeout=0)) is RaftShutdownError
         finally:
             Stuck.gate.set()
-    eventually(lambda: not pyraft_threads(), "it ends as soon as the user's code returns")
+    eventually(lambda: not pyraft_threads(), "the thread exits once the user code returns")
 
 
 def test_with_block_honors_timeout_of_earlier_shutdown():
@@ -501,7 +501,7 @@ def test_shutdown_waits_for_running_apply_and_delivers_its_result():
         future, behind = raft.apply(b"slow"), raft.apply(b"behind")
         fsm.inside.wait(PATIENCE)
         stopped = raft.shutdown(timeout=PATIENCE)
-        eventually(lambda: raft._node.context.fsm.stopping, "the end has come to the FSM's thread")
+        eventually(lambda: raft._node.context.fsm.stopping, "the FSM thread is stopping")
         assert not stopped.done()
         fsm.gate.set()
         stopped.result(timeout=PATIENCE)
@@ -516,16 +516,16 @@ def test_blocked_callback_fails_shutdown_and_other_futures_resolve(how_many):
     go_on = threading.Event()
     raft = Raft(*parts())
     raft.start()
-    nobody = Configuration((Server("n2", "n2.test:1"),))
+    without_n1 = Configuration((Server("n2", "n2.test:1"),))
     busy = threading.Event()
 
     def block(_):
         busy.set()
         go_on.wait()
 
-    raft.bootstrap_cluster(nobody).add_done_callback(block)
+    raft.bootstrap_cluster(without_n1).add_done_callback(block)
     assert busy.wait(PATIENCE)
-    others = [raft.bootstrap_cluster(nobody) for _ in range(3)]
+    others = [raft.bootstrap_cluster(without_n1) for _ in range(3)]
     for future in others[: how_many - 1]:
         future.add_done_callback(block)
 
@@ -583,7 +583,7 @@ def test_script_without_shutdown_exits_promptly(tmp_path, kind, ending):
     ended_at = time.time()
 
     assert ran.returncode == ENDINGS[ending], ran.stderr
-    assert ended_at - float(ran.stdout.split()[1]) < 10, "it should exit promptly"
+    assert ended_at - float(ran.stdout.split()[1]) < 10, "the script must exit promptly"
     if ending == "raises":
         assert "the script's own trouble" in ran.stderr
     assert "Fatal Python error" not in ran.stderr
@@ -592,7 +592,7 @@ def test_script_without_shutdown_exits_promptly(tmp_path, kind, ending):
 # -- threads that die of unexpected exceptions --
 
 
-class Surprising(InmemTransport):
+class RaisingTransport(InmemTransport):
     """A transport that raises an unexpected exception on demand."""
 
     surprise: BaseException | None = None
@@ -604,15 +604,15 @@ class Surprising(InmemTransport):
         return super().call(peer, request, timeout)
 
 
-class SurprisingCluster(Cluster):
+class RaisingCluster(Cluster):
     def transport(self, id):
-        return Surprising(self.network, self.members[id].address)
+        return RaisingTransport(self.network, self.members[id].address)
 
 
 @pytest.mark.parametrize("surprise", [ZeroDivisionError("a bug"), SystemExit(3)], ids=repr)
 def test_unexpected_transport_exception_stops_leader_and_others_continue(surprise, caplog):
     """Heartbeats and probes both use ``call``, so the exception kills both threads for a peer."""
-    with leaves_no_thread(), SurprisingCluster() as cluster:
+    with leaves_no_thread(), RaisingCluster() as cluster:
         leader = cluster.start().leader()
         cluster.write(5)
         cluster.lose_entries()
@@ -644,15 +644,15 @@ def test_unexpected_transport_exception_stops_leader_and_others_continue(surpris
 
 
 def test_vote_thread_crash_stops_server(caplog):
-    with leaves_no_thread(), SurprisingCluster() as cluster:
+    with leaves_no_thread(), RaisingCluster() as cluster:
         cluster.start("n1")
         transport = cluster.members["n1"].raft._transport
         transport.on, transport.surprise = "Vote", ZeroDivisionError("a bug")
         assert cluster.members["n1"].raft.wait_stopped(timeout=PATIENCE)
         assert "pyraft-n1-vote-" in str(cluster.members["n1"].raft.failure)
-        with pytest.raises(RaftShutdownError) as refused:
+        with pytest.raises(RaftShutdownError) as rejected:
             cluster.members["n1"].raft.wait_for_leader(timeout=PATIENCE)
-        assert refused.value.__cause__ is cluster.members["n1"].raft.failure
+        assert rejected.value.__cause__ is cluster.members["n1"].raft.failure
 
 
 def test_main_thread_crash_resolves_all_futures_and_reports_cause(caplog):
@@ -668,7 +668,7 @@ def test_main_thread_crash_resolves_all_futures_and_reports_cause(caplog):
 
         raft._node.context.metrics = Exploding()
         futures += [raft.apply(b"fatal") for _ in range(3)]
-        eventually(lambda: raft.state is RaftState.SHUTDOWN, "it stops")
+        eventually(lambda: raft.state is RaftState.SHUTDOWN, "the server stops")
         fsm.gate.set()
         assert raft.wait_stopped(timeout=PATIENCE)
 
@@ -746,7 +746,7 @@ def test_wait_started_at_any_point_of_completion_is_woken(wait):
 
         def check():
             assert future.done()
-            assert woken[0] < PATIENCE / 2, "it was not woken, its patience ended"
+            assert woken[0] < PATIENCE / 2, "the waiter timed out instead of being woken"
 
         return partial(future.try_set_result, "x"), waits, check
 
@@ -852,19 +852,19 @@ def test_command_put_while_queue_closes_is_rejected_or_returned(interrupted):
         channel = NotifyChannel(ThreadInbox(), "poke")
         queue = ProposalQueue(runtime, channel, 10, 1000)
         proposal = (LogType.COMMAND, b"x", b"", ApplyFuture(runtime))
-        refused, back = [], []
+        rejected, back = [], []
 
         def put():
             try:
                 queue.put(proposal, timeout=PATIENCE)
             except RaftShutdownError as error:
-                refused.append(error)
+                rejected.append(error)
 
         def close():
             back.extend(queue.close(RaftShutdownError))
 
         def check():
-            assert len(refused) + len(back) == 1
+            assert len(rejected) + len(back) == 1
 
         return (put, close, check) if interrupted == "put" else (close, put, check)
 
@@ -880,16 +880,16 @@ def test_closing_queue_wakes_thread_waiting_for_capacity():
         runtime = ThreadRuntime()
         queue = ProposalQueue(runtime, NotifyChannel(ThreadInbox(), "poke"), 1, 1000)
         queue.put((LogType.COMMAND, b"first", b"", ApplyFuture(runtime)))
-        refused = []
+        rejected = []
 
         def put():
             try:
                 queue.put((LogType.COMMAND, b"x", b"", ApplyFuture(runtime)), timeout=PATIENCE)
             except RaftError as error:
-                refused.append(error)
+                rejected.append(error)
 
         def check():
-            assert [type(error) for error in refused] == [RaftShutdownError]
+            assert [type(error) for error in rejected] == [RaftShutdownError]
 
         return put, partial(queue.close, RaftShutdownError), check
 
@@ -934,17 +934,17 @@ def test_future_handed_off_while_notify_thread_exits_is_resolved():
 
 def test_notification_at_any_point_of_wait_ends_the_wait():
     def make():
-        waiters, news = Waiters(ThreadRuntime()), []
+        waiters, events = Waiters(ThreadRuntime()), []
         began = time.monotonic()
 
         def publish():
-            news.append("it came true")
+            events.append("it came true")
             waiters.notify()
 
         def check():
-            assert time.monotonic() - began < PATIENCE / 2, "it was not woken, its patience ended"
+            assert time.monotonic() - began < PATIENCE / 2, "the waiter timed out instead of being woken"
 
-        return partial(waiters.wait_until, lambda: bool(news), PATIENCE), publish, check
+        return partial(waiters.wait_until, lambda: bool(events), PATIENCE), publish, check
 
     interrupted_at_each_line(Waiters.wait_until, make)
 
@@ -972,7 +972,7 @@ def test_apply_that_passed_role_check_before_step_down_is_rejected():
 
         def late(proposal, timeout):
             cluster.cut_off(leader.id)
-            eventually(lambda: leader.raft.state is not RaftState.LEADER, "it stepped down")
+            eventually(lambda: leader.raft.state is not RaftState.LEADER, "the leader stepped down")
             put(proposal, timeout)
 
         leader.raft._proposals.put = late

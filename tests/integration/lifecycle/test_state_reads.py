@@ -138,7 +138,10 @@ def test_blocked_read_function_is_named_in_log_and_shutdown_error(server, monkey
     try:
         with caplog.at_level(logging.WARNING, "pyraft"):
             held_up = raft.read(endless)
-            eventually(lambda: "endless passed to read() has been running for" in caplog.text, "it is said")
+            eventually(
+                lambda: "endless passed to read() has been running for" in caplog.text,
+                "the warning is logged",
+            )
         late = raft.read(endless, timeout=0.05)
         assert isinstance(late.exception(PATIENCE), ReadTimeoutError)
         with pytest.raises(ShutdownTimeoutError, match=r"still in a function passed to read\(\)"):

@@ -13,17 +13,17 @@ import pytest
 from pyraft import BatchingFSM
 from tests.support.clusters import PATIENCE, Cluster, Recorder, alone, eventually
 
-SAID = "the exception was never retrieved"
+WARNING_TEXT = "the exception was never retrieved"
 
 
-class Empty(Recorder):
+class RaisingFSM(Recorder):
     """An FSM that raises for every command."""
 
     def apply(self, log):
         raise ValueError("the stock is empty")
 
 
-class EmptyInBatches(Recorder, BatchingFSM):
+class RaisingBatchFSM(Recorder, BatchingFSM):
     def apply_batch(self, logs):
         return [ValueError("the stock is empty") for _ in logs]
 
@@ -36,20 +36,20 @@ def no_collector():
     gc.enable()
 
 
-def said(caplog):
-    return [record for record in caplog.records if SAID in record.getMessage()]
+def warning_records(caplog):
+    return [record for record in caplog.records if WARNING_TEXT in record.getMessage()]
 
 
-@pytest.mark.parametrize("fsm", [Empty, EmptyInBatches])
+@pytest.mark.parametrize("fsm", [RaisingFSM, RaisingBatchFSM])
 def test_unread_exceptions_are_counted_and_logged_with_reason(fsm, caplog):
     with alone(fsm()) as raft:
         for _ in range(7):
             raft.apply(b"sell")
 
-        eventually(lambda: said(caplog), "it says so while it runs")
+        eventually(lambda: warning_records(caplog), "the warning is logged before shutdown")
         eventually(lambda: raft.metrics()["unread_apply_errors_total"] == 7, "each is counted")
         assert raft.metrics()["apply_errors_total"] == 7
-    first = said(caplog)[0]
+    first = warning_records(caplog)[0]
     assert first.levelno == logging.WARNING
     assert "the stock is empty" in first.getMessage()
     assert first.exc_info[0] is ValueError
@@ -57,11 +57,11 @@ def test_unread_exceptions_are_counted_and_logged_with_reason(fsm, caplog):
 
 @pytest.mark.parametrize("read", ["result", "exception", "response", "callback"])
 def test_retrieved_exception_is_not_logged(read, caplog):
-    with alone(Empty()) as raft:
+    with alone(RaisingFSM()) as raft:
         future = raft.apply(b"sell")
         if read == "callback":
             future.add_done_callback(lambda done: done.exception())
-        eventually(future.done, "it is answered")
+        eventually(future.done, "the future is done")
         if read in ("result", "exception"):
             with pytest.raises(ValueError, match="stock"):
                 raise getattr(future, read)(PATIENCE)
@@ -72,22 +72,22 @@ def test_retrieved_exception_is_not_logged(read, caplog):
         raft.barrier().result(PATIENCE)
         assert raft.metrics()["apply_errors_total"] == 1
         assert raft.metrics()["unread_apply_errors_total"] == 0
-    assert not said(caplog)
+    assert not warning_records(caplog)
 
 
 def test_future_dropped_after_shutdown_is_logged(caplog):
-    with alone(Empty()) as raft:
+    with alone(RaisingFSM()) as raft:
         future = raft.apply(b"sell")
-        eventually(future.done, "it is answered")
-    assert not said(caplog)
+        eventually(future.done, "the future is done")
+    assert not warning_records(caplog)
 
     del future
 
-    assert len(said(caplog)) == 1
+    assert len(warning_records(caplog)) == 1
 
 
 def test_followers_count_fsm_exceptions():
-    with Cluster(fsm=Empty) as cluster:
+    with Cluster(fsm=RaisingFSM) as cluster:
         leader = cluster.start().leader()
         assert isinstance(leader.raft.apply(b"sell").exception(PATIENCE), ValueError)
         for member in cluster.members.values():
@@ -119,6 +119,6 @@ def test_unread_exception_at_interpreter_exit_is_printed_once(tmp_path):
     )
 
     assert ran.returncode == 0
-    assert ran.stderr.count(SAID) == 1
+    assert ran.stderr.count(WARNING_TEXT) == 1
     assert ran.stderr.count("Traceback") == 1
     assert "Exception ignored" not in ran.stderr

@@ -30,7 +30,7 @@ def open_alone(folder, **options):
             r"must be a pyraft\.transport\.Tls",
         ),
     ],
-    ids=["a dict for settings", "an address for a transport", "a path for certificates"],
+    ids=["dict as config", "address as transport", "path as tls"],
 )
 def test_argument_of_wrong_type_is_rejected(tmp_path, options, text):
     with pytest.raises(ConfigError, match=text):
@@ -109,17 +109,17 @@ def test_plain_with_in_coroutine_raises_without_masking_body_error(tmp_path):
 
 
 def test_os_error_from_custom_transport_does_not_stop_server(monkeypatch, caplog):
-    def refuse(*arguments):
+    def raise_refused(*arguments):
         raise ConnectionRefusedError("no route")
 
-    with Cluster(settings=config(0.2)) as cluster, monkeypatch.context() as careless:
-        careless.setattr(InmemTransport, "pipeline", refuse)
+    with Cluster(settings=config(0.2)) as cluster, monkeypatch.context() as patch:
+        patch.setattr(InmemTransport, "pipeline", raise_refused)
         former = cluster.start().leader()
-        said = "network error in InmemTransport: ConnectionRefusedError('no route')"
-        eventually(lambda: said in caplog.text, "the log says why")
-        careless.setattr(InmemTransport, "call", refuse)
-        eventually(lambda: not is_leader(former), "nobody can lead")
-        careless.undo()
+        message = "network error in InmemTransport: ConnectionRefusedError('no route')"
+        eventually(lambda: message in caplog.text, "the error is logged")
+        patch.setattr(InmemTransport, "call", raise_refused)
+        eventually(lambda: not is_leader(former), "the leader steps down")
+        patch.undo()
 
         cluster.write(1)
         cluster.check_nothing_lost()
@@ -135,7 +135,7 @@ def test_partition_accepts_single_address():
 
         cluster.network.partition(former.address)
 
-        eventually(lambda: not is_leader(former), "it cannot lead")
+        eventually(lambda: not is_leader(former), "the leader steps down")
 
 
 @pytest.mark.parametrize(

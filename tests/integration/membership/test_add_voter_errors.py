@@ -17,9 +17,9 @@ def leader(request):
 
 
 def reason(future):
-    with pytest.raises(RaftError) as refused:
+    with pytest.raises(RaftError) as raised:
         future.result(PATIENCE)
-    return str(refused.value)
+    return str(raised.value)
 
 
 @pytest.mark.parametrize("call", ["add_voter", "add_nonvoter"])

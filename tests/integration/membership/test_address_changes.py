@@ -19,7 +19,7 @@ def cluster():
 
 
 @contextmanager
-def newcomer(cluster, id, address):
+def empty_server(cluster, id, address):
     """Run a server with an empty disk that waits to be added."""
     store, transport = InmemStore(), InmemTransport(cluster.network, address)
     settings = replace(config(0.3), local_id=id)
@@ -30,12 +30,12 @@ def newcomer(cluster, id, address):
 def test_empty_server_with_id_of_existing_voter_is_rejected(cluster):
     leader = cluster.leader()
     voter = cluster.followers(leader)[0]
-    with newcomer(cluster, voter.id, "empty.test:1"):
+    with empty_server(cluster, voter.id, "empty.test:1"):
         for add in (leader.raft.add_voter, leader.raft.add_nonvoter):
-            refused = str(add(voter.id, "empty.test:1").exception(PATIENCE))
-            assert f"{voter.id!r} is a member at {voter.address!r}" in refused
-            assert "empty disk" in refused
-            assert f"remove_server({voter.id!r}) first" in refused
+            rejected = str(add(voter.id, "empty.test:1").exception(PATIENCE))
+            assert f"{voter.id!r} is a member at {voter.address!r}" in rejected
+            assert "empty disk" in rejected
+            assert f"remove_server({voter.id!r}) first" in rejected
     assert leader.raft.get_configuration().index == 1
     cluster.write(1)
 
@@ -43,7 +43,7 @@ def test_empty_server_with_id_of_existing_voter_is_rejected(cluster):
 def test_member_id_with_address_of_another_server_is_rejected(cluster):
     """The operator meant to add n4 but mistyped its ID."""
     leader = cluster.leader()
-    with newcomer(cluster, "n4", "n4.test:1"):
+    with empty_server(cluster, "n4", "n4.test:1"):
         for member in cluster.members.values():
             with pytest.raises(ConfigError, match=rf"at '{member.address}'.*add_voter\('n4', 'n4.test:1'\)"):
                 leader.raft.add_voter(member.id, "n4.test:1").result(PATIENCE)
@@ -52,22 +52,22 @@ def test_member_id_with_address_of_another_server_is_rejected(cluster):
 
 def test_second_server_with_id_of_leader_is_rejected(cluster):
     leader = cluster.leader()
-    with newcomer(cluster, leader.id, "copy.test:1"):
-        refused = str(leader.raft.add_voter(leader.id, "copy.test:1").exception(PATIENCE))
-        assert f"at {leader.address!r}" in refused
-        assert "it is the current leader" in refused
+    with empty_server(cluster, leader.id, "copy.test:1"):
+        rejected = str(leader.raft.add_voter(leader.id, "copy.test:1").exception(PATIENCE))
+        assert f"at {leader.address!r}" in rejected
+        assert "it is the current leader" in rejected
 
 
 def test_address_can_be_changed_before_member_moves(cluster, caplog):
     leader = cluster.leader()
     moved = cluster.followers(leader)[0]
     leader.raft.add_voter(moved.id, "later.test:1").result(PATIENCE)
-    said = [
+    warnings = [
         r.getMessage()
         for r in caplog.records
         if "later.test:1" in r.getMessage() and r.levelname == "WARNING"
     ]
-    assert any(f"add_voter({moved.id!r}, {moved.address!r}) to undo the change" in text for text in said)
+    assert any(f"add_voter({moved.id!r}, {moved.address!r}) to undo the change" in text for text in warnings)
 
     cluster.stop(moved.id)
     moved.address = "later.test:1"
@@ -79,9 +79,9 @@ def test_address_can_be_changed_before_member_moves(cluster, caplog):
 
 def test_changes_queued_behind_rejected_change_succeed(cluster):
     leader = cluster.leader()
-    with newcomer(cluster, "n4", "n4.test:1"):
-        refused = leader.raft.add_voter("n1", "n4.test:1")
+    with empty_server(cluster, "n4", "n4.test:1"):
+        rejected = leader.raft.add_voter("n1", "n4.test:1")
         added = leader.raft.add_nonvoter("n4", "n4.test:1")
-        assert isinstance(refused.exception(PATIENCE), ConfigError)
+        assert isinstance(rejected.exception(PATIENCE), ConfigError)
         added.result(PATIENCE)
         leader.raft.remove_server("n4").result(PATIENCE)

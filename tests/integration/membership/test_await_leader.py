@@ -25,7 +25,7 @@ def raft():
         yield raft
 
 
-def begin(raft):
+def bootstrap(raft):
     raft.bootstrap_cluster(Configuration.of_voters({"n1": "n1:1"}))
 
 
@@ -34,7 +34,7 @@ def test_await_returns_once_leader_is_elected(raft):
         waiting = [asyncio.ensure_future(raft.wait_for_leader(PATIENCE)) for _ in range(3)]
         await asyncio.sleep(0)
         assert not any(one.done() for one in waiting)
-        begin(raft)
+        bootstrap(raft)
         assert await asyncio.gather(*waiting) == [N1] * 3
         assert await raft.wait_for_leader() == N1  # the leader is already known
         assert raft.wait_for_leader() == N1

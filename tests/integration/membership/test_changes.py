@@ -109,7 +109,7 @@ def test_removed_and_stopped_server_is_not_reported_unreachable(cluster, caplog)
 
     ours = {f"pyraft-{leader.id}-{task}-{victim.id}" for task in ("repl", "beat")}
     eventually(
-        lambda: not ours & {thread.name for thread in pyraft_threads()}, "nobody looks for it any more"
+        lambda: not ours & {thread.name for thread in pyraft_threads()}, "its replication threads have exited"
     )
     assert "failed to reach" not in caplog.text
     with pytest.raises(TimeoutError):
@@ -123,9 +123,9 @@ def test_removed_server_learns_of_removal_and_does_not_disrupt_cluster(cluster):
     removal = leader.raft.remove_server(victim.id)
     removal.result(PATIENCE)
 
-    eventually(lambda: victim.id not in members_of(victim.raft), "it knows that it was removed")
+    eventually(lambda: victim.id not in members_of(victim.raft), "the server learns of its removal")
     eventually(
-        lambda: victim.raft.commit_index >= removal.index, "and that this is final, so it does not stand"
+        lambda: victim.raft.commit_index >= removal.index, "the server knows that the removal is committed"
     )
     others = [id for id in cluster.members if id != victim.id]
     term = leader.raft.term
@@ -152,7 +152,7 @@ def test_removed_leader_stays_follower_without_shutdown_on_remove():
 
         leader.raft.remove_server(leader.id).result(PATIENCE)
 
-        eventually(lambda: leader.raft.state is RaftState.FOLLOWER, "it follows")
+        eventually(lambda: leader.raft.state is RaftState.FOLLOWER, "the server is a follower")
         others = [id for id in made.members if id != leader.id]
         made.write(2, among=others)
         assert leader.raft.state is RaftState.FOLLOWER
@@ -252,7 +252,7 @@ def test_uncommitted_configuration_is_rolled_back_when_its_entry_is_replaced(clu
     cluster.cut_off(old.id)
     # Skip the quorum check so that the entry is appended before the leader steps down.
     old.raft.remove_server(others[0], force=True)
-    eventually(lambda: others[0] not in members_of(old.raft), "in force as soon as it is in the log")
+    eventually(lambda: others[0] not in members_of(old.raft), "the change takes effect when appended")
     cluster.write(2, among=others)
 
     cluster.network.heal()

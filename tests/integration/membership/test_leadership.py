@@ -129,7 +129,7 @@ def test_nonvoter_cannot_campaign(cluster):
         new.raft.campaign().result(PATIENCE)
     cluster.leader().raft.add_nonvoter("n4", new.address).result(PATIENCE)
     cluster.write(1)
-    eventually(lambda: new.raft.applied_index > 1, "it follows")
+    eventually(lambda: new.raft.applied_index > 1, "the server is a follower")
 
     with pytest.raises(NotVoterError, match="not a voter"):
         new.raft.campaign().result(PATIENCE)
@@ -226,13 +226,13 @@ def test_read_with_short_timeout_does_not_wait_for_earlier_round():
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
         s.s2.mute = s.s3.mute = True
-        patient = s.raft.read_index()
-        eventually(lambda: s.raft._node.context.leadership.asked_at < inf, "the question is under way")
+        earlier = s.raft.read_index()
+        eventually(lambda: s.raft._node.context.leadership.asked_at < inf, "the read round is in flight")
 
         with pytest.raises(ReadTimeoutError):
             s.raft.read_index(timeout=0.05).result(PATIENCE)
 
-        assert not patient.done()
+        assert not earlier.done()
 
 
 def test_pending_read_fails_on_shutdown(cluster):
@@ -273,9 +273,9 @@ def test_observers_see_leader_changes_and_full_observer_counts_drops(cluster):
 
     leader.raft.leadership_transfer(cluster.followers(leader)[1].id).result(PATIENCE)
 
-    eventually(lambda: observer.observed_total, "it saw the new leader")
+    eventually(lambda: observer.observed_total, "the leader change is observed")
     assert isinstance(observer.get(PATIENCE), LeaderObservation)
-    eventually(lambda: tiny.dropped_total, "it was full")
+    eventually(lambda: tiny.dropped_total, "the full observer drops one")
     follower.raft.deregister_observer(observer)
     cluster.stop(follower.id)
     assert all(isinstance(seen, LeaderObservation) for seen in observer)
@@ -293,5 +293,5 @@ def test_leader_status_reports_peer_progress(cluster):
     assert status.state is RaftState.LEADER
     assert set(status.peers) == {member.id for member in cluster.followers(leader)}
     assert status.peers[behind.id].match < status.last_index
-    eventually(lambda: str(leader.raft.status().peers[behind.id].state) == "probe", "it is asked again")
+    eventually(lambda: str(leader.raft.status().peers[behind.id].state) == "probe", "the peer is probed")
     assert cluster.followers(leader)[1].raft.status().peers == {}

@@ -13,7 +13,7 @@ from tests.support.clusters import PATIENCE, Cluster, Member, config, eventually
 from tests.support.ports import free_addresses
 
 
-def why(member):
+def diagnosis(member):
     """Return the timeout message of ``wait_for_leader``, or an empty string if a leader is known."""
     try:
         member.raft.wait_for_leader(timeout=0.01)
@@ -22,10 +22,10 @@ def why(member):
     return ""
 
 
-def eventually_reads(member, *words):
-    eventually(lambda: all(word in why(member) for word in words), f"{member.id}'s user reads {words}")
+def eventually_reports(member, *words):
+    eventually(lambda: all(word in diagnosis(member) for word in words), f"{member.id} reports {words}")
     eventually(
-        lambda: any(words[0] in text for text in member.raft.status().problems), "status() says so, too"
+        lambda: any(words[0] in text for text in member.raft.status().problems), "status() reports it too"
     )
 
 
@@ -34,7 +34,7 @@ def test_two_of_three_new_servers_report_third_as_unreachable(tmp_path):
         missing = cluster.members["n3"]
         cluster.start("n1", "n2")
         for id in ("n1", "n2"):
-            eventually_reads(
+            eventually_reports(
                 cluster.members[id],
                 f"n3 ({missing.address}) has been unreachable",
                 "started with an empty disk",
@@ -42,14 +42,14 @@ def test_two_of_three_new_servers_report_third_as_unreachable(tmp_path):
 
         cluster.start()
         cluster.members["n1"].raft.wait_for_leader(PATIENCE)
-        eventually(lambda: cluster.leader().raft.status().problems == (), "nothing is wrong any more")
+        eventually(lambda: cluster.leader().raft.status().problems == (), "the problem is cleared")
 
 
 def test_diagnosis_includes_mistyped_address(tmp_path):
     with Cluster(["n1"], root=tmp_path, over_tcp=True) as cluster:
         cluster.members["n2"] = Member("n2", "no-such-host.invalid:7000")
         cluster.start("n1")
-        eventually_reads(cluster.members["n1"], "n2 (no-such-host.invalid:7000)")
+        eventually_reports(cluster.members["n1"], "n2 (no-such-host.invalid:7000)")
 
 
 def test_server_unknown_to_cluster_suggests_add_voter(tmp_path):
@@ -59,7 +59,7 @@ def test_server_unknown_to_cluster_suggests_add_voter(tmp_path):
 
         cluster.start("n4")
 
-        eventually_reads(
+        eventually_reports(
             fourth,
             f"call add_voter('n4', '{fourth.address}')",
             "a cluster (n1, n2, n3)",
@@ -80,7 +80,7 @@ def test_server_removed_while_down_reports_that_it_is_not_a_member():
 
         cluster.start(gone.id)
 
-        eventually_reads(gone, f"call add_voter({gone.id!r}", f"does not include {gone.id}")
+        eventually_reports(gone, f"call add_voter({gone.id!r}", f"does not include {gone.id}")
 
 
 @pytest.mark.parametrize("role", ["voter", "non-voter"])
@@ -91,11 +91,13 @@ def test_survivor_of_quorum_loss_names_unreachable_members(role):
         others = [member for member in cluster.members.values() if member is not left]
         if role == "non-voter":
             cluster.change(lambda raft: raft.demote_voter(left.id))
-            eventually(lambda: not left.raft.get_configuration().configuration.is_voter(left.id), "it knows")
+            eventually(
+                lambda: not left.raft.get_configuration().configuration.is_voter(left.id), "it is demoted"
+            )
         cluster.stop(*(member.id for member in others))
 
         for other in others:
-            eventually_reads(left, f"{other.id} ({other.address}) has been unreachable")
+            eventually_reports(left, f"{other.id} ({other.address}) has been unreachable")
 
 
 def test_leader_reports_unreachable_follower_until_it_returns():
@@ -103,10 +105,13 @@ def test_leader_reports_unreachable_follower_until_it_returns():
         leader = cluster.start().leader()
         gone = cluster.followers(of=leader)[0]
         cluster.stop(gone.id)
-        eventually(lambda: any(gone.address in text for text in leader.raft.status().problems), "it is named")
+        eventually(
+            lambda: any(gone.address in text for text in leader.raft.status().problems),
+            "the follower is reported",
+        )
 
         cluster.start(gone.id)
-        eventually(lambda: cluster.leader().raft.status().problems == (), "all is well again")
+        eventually(lambda: cluster.leader().raft.status().problems == (), "the problem is cleared")
 
 
 PROGRAM = """

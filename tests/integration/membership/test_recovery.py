@@ -78,7 +78,7 @@ def stopped_cluster(ids=("n1", "n2", "n3"), writes=0, snapshot_after=None, **set
 @pytest.mark.parametrize(
     ("writes", "snapshot_after"),
     [(0, None), (20, None), (20, 10), (0, 10)],
-    ids=["nothing but the bootstrap", "a log", "a snapshot and a log", "a snapshot alone"],
+    ids=["only the bootstrap entry", "a log", "a snapshot and a log", "only a snapshot"],
 )
 def test_two_of_three_servers_continue_after_recovery(writes, snapshot_after):
     with stopped_cluster(writes=writes, snapshot_after=snapshot_after, trailing_logs=0) as cluster:
@@ -123,7 +123,7 @@ def test_recovery_treats_uncommitted_entries_as_committed(recover):
         leader = cluster.leader()
         cluster.lose_entries()
         leader.raft.apply(b"in one log only")
-        eventually(lambda: leader.store.last_index() == leader.raft.last_index, "it is on disk")
+        eventually(lambda: leader.store.last_index() == leader.raft.last_index, "the entry is stored")
         cluster.stop(*cluster.members)
         cluster.network.heal()
 
@@ -338,7 +338,7 @@ def test_recovery_and_snapshots_work_with_clock_before_1970(tmp_path, monkeypatc
 )
 def test_corrupt_recovery_snapshot_does_not_bring_back_lost_members(tmp_path, file, text):
     with recovered_at_an_old_snapshots_position(tmp_path) as cluster:
-        damage(tmp_path, cluster.members["n1"].snapshots.list()[0].id, file)
+        corrupt(tmp_path, cluster.members["n1"].snapshots.list()[0].id, file)
 
         with pytest.raises(CorruptStoreError, match=text):
             cluster.start("n1")
@@ -349,7 +349,7 @@ def test_corrupt_recovery_can_be_repeated_from_snapshot_at_same_index(tmp_path, 
     """The older snapshot's members do not matter, because the operator supplies the configuration."""
     with recovered_at_an_old_snapshots_position(tmp_path) as cluster:
         member = cluster.members["n1"]
-        damage(tmp_path, member.snapshots.list()[0].id, file)
+        corrupt(tmp_path, member.snapshots.list()[0].id, file)
 
         recover(member, Configuration.of_voters({"n1": member.address}))
 
@@ -363,7 +363,7 @@ def test_one_of_two_snapshots_with_same_members_is_enough(tmp_path):
     with recovered_at_an_old_snapshots_position(tmp_path) as cluster:
         member = cluster.members["n1"]
         recover(member, Configuration.of_voters({"n1": member.address}))
-        damage(tmp_path, member.snapshots.list()[0].id)
+        corrupt(tmp_path, member.snapshots.list()[0].id)
 
         cluster.start("n1")
         cluster.write(1)
@@ -376,7 +376,7 @@ def test_snapshot_with_lost_members_is_never_sent(tmp_path, file):
     with recovered_at_an_old_snapshots_position(tmp_path) as cluster:
         member = cluster.start("n1").leader()
         old, older = member.snapshots.list()
-        damage(tmp_path, old.id, file)
+        corrupt(tmp_path, old.id, file)
         cluster.write(1)
         sent = []
         open_snapshot = member.snapshots.open
@@ -407,7 +407,7 @@ def test_recovered_server_leads_in_term_no_lost_leader_can_have_used():
             cluster.write(1)
             cluster.check_nothing_lost()
             terms.append(ballot.term - before)
-    assert terms[0] != terms[1], "two that are recovered apart must not lead in one term either"
+    assert terms[0] != terms[1], "separately recovered servers must not share a term"
 
 
 def test_old_disk_returning_after_recovery_does_not_diverge():
@@ -430,7 +430,7 @@ def test_old_disk_returning_after_recovery_does_not_diverge():
         leader.add_nonvoter("n2", old.address, timeout=PATIENCE).result(PATIENCE)
         cluster.write(3, among=["n1"])
 
-        eventually(lambda: not old.runs or old.fsm.applied == member.fsm.applied, "refused, or the same")
+        eventually(lambda: not old.runs or old.fsm.applied == member.fsm.applied, "n2 stops or converges")
 
 
 def test_recovered_term_exceeds_log_term_when_hard_state_is_lost():
@@ -447,7 +447,7 @@ def test_recovered_term_exceeds_log_term_when_hard_state_is_lost():
 
 
 @pytest.fixture
-def overtaken(tmp_path):
+def with_abandoned_snapshot(tmp_path):
     """A recovered server that also has a snapshot with an earlier term and a higher index.
 
     That snapshot comes from a user restore that was never committed, so the cluster continued without it.
@@ -469,19 +469,19 @@ def overtaken(tmp_path):
         yield cluster
 
 
-def test_abandoned_snapshot_does_not_prevent_startup(overtaken):
-    overtaken.start("n1")
-    overtaken.write(1)
-    overtaken.check_nothing_lost()
+def test_abandoned_snapshot_does_not_prevent_startup(with_abandoned_snapshot):
+    with_abandoned_snapshot.start("n1")
+    with_abandoned_snapshot.write(1)
+    with_abandoned_snapshot.check_nothing_lost()
 
 
 @pytest.mark.parametrize("file", ["state.bin", "meta.json"])
-def test_abandoned_snapshot_does_not_replace_corrupt_one(overtaken, tmp_path, file):
-    member = overtaken.members["n1"]
-    damage(tmp_path, member.snapshots.list()[0].id, file)
+def test_abandoned_snapshot_does_not_replace_corrupt_one(with_abandoned_snapshot, tmp_path, file):
+    member = with_abandoned_snapshot.members["n1"]
+    corrupt(tmp_path, member.snapshots.list()[0].id, file)
 
     with pytest.raises(CorruptStoreError, match="is lost"):
-        overtaken.start("n1")
+        with_abandoned_snapshot.start("n1")
     with pytest.raises(CorruptStoreError, match="is lost"):
         recover(member, Configuration.of_voters({"n1": member.address}))
 
@@ -504,23 +504,23 @@ def test_recovered_server_with_only_corrupt_snapshot_does_not_start_as_new(tmp_p
         member = cluster.members["n1"]
         member.snapshots = snapshots
         recover(member, Configuration.of_voters({"n1": member.address}))
-        damage(tmp_path, snapshots.list()[0].id, "meta.json")
+        corrupt(tmp_path, snapshots.list()[0].id, "meta.json")
 
         with pytest.raises(CorruptStoreError, match="is lost"):
             cluster.start("n1")
 
 
-class Unwilling(Recorder):
+class RaisingSnapshotFSM(Recorder):
     def snapshot(self):
         raise ValueError("not today")
 
 
-class Wrong(Recorder):
+class WrongTypeFSM(Recorder):
     def snapshot(self):
         return "text"
 
 
-class Hasty(Recorder):
+class HalfWrittenFSM(Recorder):
     """An FSM whose snapshot fails halfway and closes its sink as if it were a file."""
 
     def snapshot(self):
@@ -535,28 +535,28 @@ class Hasty(Recorder):
         return Half()
 
 
-class Mute(Recorder):
+class EmptySnapshotFSM(Recorder):
     def snapshot(self):
-        return Silent()
+        return EmptySnapshot()
 
 
-class Silent(FSMSnapshot):
+class EmptySnapshot(FSMSnapshot):
     released = 0
 
     def persist(self, sink):
         pass
 
     def release(self):
-        Silent.released += 1
+        EmptySnapshot.released += 1
 
 
 @pytest.mark.parametrize(
     ("fsm", "text"),
     [
-        (Unwilling, "not today"),
-        (Wrong, "must return bytes or an FSMSnapshot, got str"),
-        (Mute, "wrote nothing"),
-        (Hasty, "cannot be encoded"),
+        (RaisingSnapshotFSM, "not today"),
+        (WrongTypeFSM, "must return bytes or an FSMSnapshot, got str"),
+        (EmptySnapshotFSM, "wrote nothing"),
+        (HalfWrittenFSM, "cannot be encoded"),
     ],
 )
 def test_recovery_reports_failed_fsm_snapshot_and_changes_nothing(fsm, text):
@@ -572,27 +572,27 @@ def test_recovery_reports_failed_fsm_snapshot_and_changes_nothing(fsm, text):
 
 
 def test_recovery_releases_fsm_snapshot():
-    Silent.released = 0
+    EmptySnapshot.released = 0
     with stopped_cluster(["n1"], writes=1) as cluster:
         member = cluster.members["n1"]
         with pytest.raises(SnapshotFailedError):
-            recover(member, Configuration.of_voters({"n1": member.address}), Mute())
+            recover(member, Configuration.of_voters({"n1": member.address}), EmptySnapshotFSM())
 
-    assert Silent.released == 1
+    assert EmptySnapshot.released == 1
 
 
 def test_recovery_passes_logged_configurations_to_configuration_store():
-    class Keeper(Recorder, ConfigurationStore):
+    class ConfigurationRecorder(Recorder, ConfigurationStore):
         def store_configuration(self, index, configuration):
-            told.append((index, configuration))
+            stored.append((index, configuration))
 
-    told = []
+    stored = []
     with stopped_cluster(["n1"], writes=1) as cluster:
         member = cluster.members["n1"]
         survivors = Configuration.of_voters({"n1": member.address})
-        recover(member, survivors, Keeper())
+        recover(member, survivors, ConfigurationRecorder())
 
-    assert told == [(1, survivors)]
+    assert stored == [(1, survivors)]
 
 
 class OutOfMemory(Recorder):
@@ -600,7 +600,7 @@ class OutOfMemory(Recorder):
         raise MemoryError
 
 
-class Refusing(Recorder):
+class RejectingFSM(Recorder):
     """An FSM that returns an error for some commands, which is allowed."""
 
     def apply(self, log):
@@ -618,7 +618,7 @@ def test_recovery_ignores_command_errors_and_aborts_on_fatal_errors():
             recover(member, survivors, OutOfMemory())
         assert member.store.last_index() > 0
 
-        recover(member, survivors, Refusing())
+        recover(member, survivors, RejectingFSM())
         assert len(member.snapshots.list()) == 1
 
 
@@ -663,7 +663,7 @@ def test_keyboard_interrupt_during_log_replay_propagates():
         recover(cluster.members["n1"], Configuration.of_voters({"n1": "n1.test:1"}), Interrupted())
 
 
-def damage(directory, id, file="state.bin"):
+def corrupt(directory, id, file="state.bin"):
     """Flip one bit in a file of the snapshot ``id``."""
     path = directory / "snapshots" / id / file
     data = bytearray(path.read_bytes())
@@ -682,7 +682,7 @@ def test_recovery_falls_back_to_previous_snapshot_if_newest_is_corrupt(tmp_path)
             cluster.leader().raft.snapshot().result(PATIENCE)
         member = cluster.members["n1"]
         cluster.stop("n1")
-        damage(tmp_path, snapshots.list()[0].id)
+        corrupt(tmp_path, snapshots.list()[0].id)
         survivors = Configuration.of_voters({"n1": member.address})
 
         recover(member, survivors)
@@ -700,12 +700,12 @@ def test_recovery_fails_if_log_does_not_cover_corrupt_snapshot(tmp_path, file):
             cluster.write(3)
             cluster.leader().raft.snapshot().result(PATIENCE)
         member = cluster.members["n1"]
-        eventually(lambda: member.store.last_index() == 0, "the log is cut")
+        eventually(lambda: member.store.last_index() == 0, "the log is compacted")
         cluster.stop("n1")
         if file == "meta.json":  # the store then does not list the snapshot at all
             next(tmp_path.rglob(f"{snapshots.list()[0].id}/meta.json")).write_text("{")
         else:
-            damage(tmp_path, snapshots.list()[0].id)
+            corrupt(tmp_path, snapshots.list()[0].id)
 
         with pytest.raises(CorruptStoreError, match="is lost"):
             recover(member, Configuration.of_voters({"n1": member.address}))
@@ -720,7 +720,7 @@ def test_recovery_fails_if_no_snapshot_is_readable(tmp_path):
         cluster.leader().raft.snapshot().result(PATIENCE)
         member = cluster.members["n1"]
         cluster.stop("n1")
-        damage(tmp_path, snapshots.list()[0].id)
+        corrupt(tmp_path, snapshots.list()[0].id)
 
         with pytest.raises(CorruptStoreError, match="none of the snapshots can be restored"):
             recover(member, Configuration.of_voters({"n1": member.address}))
@@ -734,7 +734,7 @@ def test_uncompacted_log_needs_no_snapshot(tmp_path):
         cluster.leader().raft.snapshot().result(PATIENCE)
         member = cluster.members["n1"]
         cluster.stop("n1")
-        damage(tmp_path, snapshots.list()[0].id)
+        corrupt(tmp_path, snapshots.list()[0].id)
 
         cluster.start("n1")
         cluster.write(2)
@@ -752,7 +752,7 @@ def test_uncompacted_log_still_needs_recovery_snapshot_for_its_members(tmp_path)
         member = cluster.members["n1"]
         cluster.stop("n1")
         recover_halfway(member, Configuration.of_voters({"n1": member.address, "n2": "elsewhere:1"}))
-        damage(tmp_path, snapshots.list()[0].id)
+        corrupt(tmp_path, snapshots.list()[0].id)
 
         with pytest.raises(CorruptStoreError, match="none of the snapshots can be restored"):
             cluster.start("n1")
@@ -781,7 +781,7 @@ def test_recovery_can_be_repeated_after_crash_before_log_deletion():
         cluster.check_nothing_lost()
 
 
-def has_just_come(member):
+def mark_catching_up(member):
     ballot = load_ballot(member.store)
     newborn = Newborn(ballot.term, 10_000, LogPosition(ballot.term, 10_000))
     member.store.set(BALLOT_KEY, encode_ballot(dataclasses.replace(ballot, newborn=newborn)))
@@ -790,7 +790,7 @@ def has_just_come(member):
 def test_stable_store_failure_is_storage_error_and_recovery_can_be_repeated(monkeypatch):
     with stopped_cluster(writes=5) as cluster:
         member = cluster.members["n2"]
-        has_just_come(member)
+        mark_catching_up(member)
 
         def fail(key, value):
             raise ValueError("my driver's own error")
@@ -809,7 +809,7 @@ def test_stable_store_failure_is_storage_error_and_recovery_can_be_repeated(monk
 def test_survivor_that_was_catching_up_leads_after_recovery():
     with stopped_cluster(writes=5) as cluster:
         member = cluster.members["n2"]
-        has_just_come(member)
+        mark_catching_up(member)
 
         recover(member, Configuration.of_voters({"n2": member.address}))
         cluster.start("n2")
@@ -839,7 +839,7 @@ def test_survivor_recovered_with_different_log_stops_and_is_not_counted():
 
         cluster.start("n3")
 
-        failure = eventually(lambda: cluster.members["n3"].raft.failure, "n3 stops, and says why")
+        failure = eventually(lambda: cluster.members["n3"].raft.failure, "n3 stops with an error")
         assert "recovered manually" in str(failure)
         assert "move its data directory away" in str(failure)
         assert leader.raft.status().peers["n3"].match <= 10

@@ -26,8 +26,8 @@ def test_idle_members_write_identical_backups_that_leader_can_restore(tmp_path):
     with Cluster(settings=config(1.0), make_snapshots=InmemSnapshotStore) as cluster:
         cluster.start().write(3)
         leader = cluster.leader()
-        quiet = cluster.join("n9")
-        leader.raft.add_nonvoter("n9", quiet.address).result(PATIENCE)
+        nonvoter = cluster.join("n9")
+        leader.raft.add_nonvoter("n9", nonvoter.address).result(PATIENCE)
         last = leader.raft.barrier().result(PATIENCE)
         for night in range(2):
             for member in cluster.members.values():
@@ -39,7 +39,7 @@ def test_idle_members_write_identical_backups_that_leader_can_restore(tmp_path):
         leader.raft.apply(b"nonsense").result(PATIENCE)
 
         with pytest.raises(NotLeaderError):
-            quiet.raft.restore(tmp_path / "n9").result(PATIENCE)
+            nonvoter.raft.restore(tmp_path / "n9").result(PATIENCE)
         leader.raft.restore(tmp_path / "n9").result(PATIENCE)
 
         for member in cluster.members.values():
@@ -70,7 +70,7 @@ def test_open_file_is_flushed_before_backup_completes(alone, tmp_path):
             full.close()
 
 
-class OneWay(io.RawIOBase):
+class Pipe(io.RawIOBase):
     """A non-seekable stream, like a pipe."""
 
     def __init__(self, data):
@@ -83,22 +83,22 @@ class OneWay(io.RawIOBase):
         return self._data.readline(size)
 
 
-@pytest.mark.parametrize("make", [io.BytesIO, OneWay], ids=["file", "pipe"])
+@pytest.mark.parametrize("make", [io.BytesIO, Pipe], ids=["file", "pipe"])
 def test_corrupt_backup_is_rejected_before_anything_changes(alone, make):
     leader, file = alone.leader(), io.BytesIO()
     leader.raft.backup(file).result(PATIENCE)
-    whole = file.getvalue()
-    asked = leader.raft.last_index
-    flipped = whole[:-25] + bytes([whole[-25] ^ 1]) + whole[-24:]
+    intact = file.getvalue()
+    last_index = leader.raft.last_index
+    flipped = intact[:-25] + bytes([intact[-25] ^ 1]) + intact[-24:]
 
-    for damaged in (whole[:-1], whole[:-30], flipped, b"", b"text\n", bytes(100)):
+    for corrupt in (intact[:-1], intact[:-30], flipped, b"", b"text\n", bytes(100)):
         with pytest.raises(SnapshotFailedError):
-            leader.raft.restore(make(damaged)).result(PATIENCE)
+            leader.raft.restore(make(corrupt)).result(PATIENCE)
 
-    assert leader.raft.last_index == asked
+    assert leader.raft.last_index == last_index
     alone.write(1)
     alone.check_nothing_lost()
-    leader.raft.restore(make(whole)).result(PATIENCE)
+    leader.raft.restore(make(intact)).result(PATIENCE)
 
 
 @pytest.mark.parametrize("name", ["missing", "."])
@@ -106,11 +106,11 @@ def test_invalid_backup_path_is_rejected(alone, tmp_path, name):
     raft = alone.leader().raft
     with pytest.raises(ConfigError, match="cannot open the backup"):
         raft.restore(tmp_path / name).result(PATIENCE)
-    for nonsense in (None, 5, object()):
+    for invalid in (None, 5, object()):
         with pytest.raises(ConfigError):
-            raft.restore(nonsense)
+            raft.restore(invalid)
         with pytest.raises(ConfigError, match="path or a file"):
-            raft.backup(nonsense)
+            raft.backup(invalid)
 
 
 def test_unwritable_backup_fails_and_server_continues(alone, tmp_path):
@@ -125,11 +125,11 @@ def test_unwritable_backup_fails_and_server_continues(alone, tmp_path):
 class Hanging(io.BytesIO):
     def __init__(self):
         super().__init__()
-        self.inside, self.let_go = threading.Event(), threading.Event()
+        self.inside, self.unblock = threading.Event(), threading.Event()
 
     def write(self, data):
         self.inside.set()
-        self.let_go.wait(PATIENCE)
+        self.unblock.wait(PATIENCE)
         return super().write(data)
 
 
@@ -145,7 +145,7 @@ def test_blocked_backup_file_does_not_hang_snapshots_or_shutdown(alone):
     assert isinstance(error, ShutdownTimeoutError)
     assert "Raft.backup" in str(error)
     assert isinstance(future.exception(PATIENCE), RaftShutdownError)
-    file.let_go.set()
+    file.unblock.set()
 
 
 def test_on_disk_server_can_back_up_and_restore(tmp_path):
@@ -157,4 +157,4 @@ def test_on_disk_server_can_back_up_and_restore(tmp_path):
         raft.restore(str(tmp_path / "night")).result(PATIENCE)
         cluster.stop("n1")
         cluster.start()
-        eventually(lambda: len(cluster.leader().fsm.applied) == 3, "it starts with the state of the backup")
+        eventually(lambda: len(cluster.leader().fsm.applied) == 3, "the backup's state survives the restart")

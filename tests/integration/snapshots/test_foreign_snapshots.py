@@ -26,7 +26,7 @@ def write(directory, commands):
         raft.apply(b"behind the snapshot").result(PATIENCE)
 
 
-@pytest.mark.parametrize("others", [3, 5, 40], ids=["shorter", "equal", "longer than the whole log"])
+@pytest.mark.parametrize("others", [3, 5, 40], ids=["shorter", "equal", "longer than the log"])
 def test_foreign_snapshots_do_not_replace_state(tmp_path, others):
     ours = [b"ours %d" % number for number in range(5)]
     write(tmp_path / "ours", ours)

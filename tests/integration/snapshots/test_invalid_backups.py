@@ -61,12 +61,12 @@ class LargeJobs(Jobs):
         return self.captured[-1]
 
 
-WHOLE = json.dumps([2, ["backup", "of yesterday"], ["more", 1]]).encode()
-WRONG = {
+VALID = json.dumps([2, ["backup", "of yesterday"], ["more", 1]]).encode()
+INVALID = {
     "garbage": b"garbage",
     "empty": b"",
-    "cut off": WHOLE[:-3],
-    "of another version": WHOLE.replace(b"2", b"1", 1),
+    "cut off": VALID[:-3],
+    "of another version": VALID.replace(b"2", b"1", 1),
     "of another program": b'{"colour": "blue"}',
     "wrong half-way": b'[2, ["a", 1], ["b"]]',
 }
@@ -81,16 +81,16 @@ def put(raft, **jobs):
     return raft.apply(json.dumps(jobs).encode()).result(PATIENCE)
 
 
-@pytest.mark.parametrize("state", WRONG.values(), ids=WRONG)
+@pytest.mark.parametrize("state", INVALID.values(), ids=INVALID)
 def test_backup_that_fsm_cannot_read_changes_nothing(tmp_path, state):
-    def open_it(jobs):
+    def open_server(jobs):
         transport = InmemTransport(InmemNetwork(), "n1.test:1")
         settings = config(ALONE)
         return Raft.open(
             tmp_path, id="n1", fsm=jobs, transport=transport, bootstrap={"n1": "n1.test:1"}, config=settings
         )
 
-    with open_it(Jobs()) as raft:
+    with open_server(Jobs()) as raft:
         raft.wait_for_leader(PATIENCE)
         put(raft, old=1)
 
@@ -100,7 +100,7 @@ def test_backup_that_fsm_cannot_read_changes_nothing(tmp_path, state):
         assert "Nothing was changed" in str(error)
         assert put(raft, new=2) == {"old": 1, "new": 2}
     after = Jobs()
-    with open_it(after) as raft:
+    with open_server(after) as raft:
         raft.wait_for_leader(PATIENCE)
         raft.barrier().result(PATIENCE)
         assert after.jobs == {"old": 1, "new": 2}
@@ -115,17 +115,17 @@ def test_repeated_invalid_restores_do_not_cost_quorum(tmp_path, make, jobs):
         leader = cluster.start().leader()
         put(leader.raft, old=1)
         for _ in range(3):
-            assert isinstance(restore(leader.raft, WRONG["wrong half-way"]), SnapshotFailedError)
+            assert isinstance(restore(leader.raft, INVALID["wrong half-way"]), SnapshotFailedError)
             assert leader.fsm.jobs == {"old": 1}
             assert cluster.leader() is leader
         assert [member.snapshots.list() for member in cluster.members.values()] == [[], [], []]
 
-        assert restore(leader.raft, WHOLE) is None
+        assert restore(leader.raft, VALID) is None
 
         put(leader.raft, new=2)
         wanted = {"backup": "of yesterday", "more": 1, "new": 2}
         for member in cluster.members.values():
-            eventually(lambda m=member: m.fsm.jobs == wanted, "all have the right one")
+            eventually(lambda m=member: m.fsm.jobs == wanted, "all servers have the restored state")
         if jobs is LargeJobs:
             assert {captured.released for captured in leader.fsm.captured} == {1}
 
@@ -160,9 +160,9 @@ def test_invalid_backup_is_rolled_back_with_basic_custom_store():
         leader = cluster.start().leader()
         put(leader.raft, old=1)
 
-        assert isinstance(restore(leader.raft, WRONG["cut off"]), SnapshotFailedError)
+        assert isinstance(restore(leader.raft, INVALID["cut off"]), SnapshotFailedError)
         assert leader.fsm.jobs == {"old": 1}
-        assert restore(leader.raft, WHOLE) is None
+        assert restore(leader.raft, VALID) is None
         assert leader.fsm.jobs == {"backup": "of yesterday", "more": 1}
 
 
@@ -176,13 +176,13 @@ def test_fsm_that_cannot_snapshot_can_restore_valid_backup():
     with Cluster(["n1"], settings=config(ALONE), fsm=Broken, make_snapshots=InmemSnapshotStore) as cluster:
         leader = cluster.start().leader()
         put(leader.raft, old=1)
-        assert restore(leader.raft, WHOLE) is None
+        assert restore(leader.raft, VALID) is None
         put(leader.raft, new=2)
 
         assert isinstance(restore(leader.raft, b"garbage"), FSMFailedError)
         assert leader.raft.wait_stopped(PATIENCE)
         cluster.start()
-        eventually(lambda: cluster.leader().fsm.jobs.get("new"), "it has its state again")
+        eventually(lambda: cluster.leader().fsm.jobs.get("new"), "the state is recovered")
 
 
 def test_in_flight_commands_are_applied_to_old_state():

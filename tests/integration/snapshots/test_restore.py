@@ -37,7 +37,7 @@ def cluster():
         yield made
 
 
-def outside(state=b"from\noutside"):
+def external_snapshot(state=b"from\noutside"):
     """Return the metadata and a reader for a snapshot of another cluster."""
     with Cluster(["x1"], settings=config(0.05), make_snapshots=InmemSnapshotStore) as other:
         other.start().write(2)
@@ -51,7 +51,7 @@ def test_every_server_receives_restored_state_and_continues(cluster):
     leader = cluster.leader()
     before = leader.raft.get_configuration().configuration
 
-    leader.raft.restore(*outside()).result(PATIENCE)
+    leader.raft.restore(*external_snapshot()).result(PATIENCE)
 
     leader.raft.apply(b"next").result(PATIENCE)
     for member in cluster.members.values():
@@ -62,16 +62,18 @@ def test_every_server_receives_restored_state_and_continues(cluster):
 def test_restored_state_survives_full_cluster_restart(cluster):
     cluster.write(5)
     leader = cluster.leader()
-    leader.raft.restore(*outside()).result(PATIENCE)
+    leader.raft.restore(*external_snapshot()).result(PATIENCE)
     for member in cluster.members.values():
-        eventually(lambda m=member: m.raft.applied_index == leader.raft.applied_index, "all have it")
+        eventually(
+            lambda m=member: m.raft.applied_index == leader.raft.applied_index, "all servers have applied it"
+        )
     cluster.stop(*cluster.members)
 
     cluster.start()
 
     cluster.write(1)
     for member in cluster.members.values():
-        eventually(lambda m=member: len(m.fsm.applied) == 3, "all have it again")
+        eventually(lambda m=member: len(m.fsm.applied) == 3, "the state survives the restart")
         assert member.fsm.applied[:2] == [b"from", b"outside"]
 
 
@@ -80,16 +82,16 @@ def test_restore_aborts_in_flight_commands_with_unknown_outcome(cluster):
     cluster.write(1)
     cluster.lose_entries()
     lost = leader.raft.apply(b"in flight")
-    eventually(lambda: leader.raft.last_index > leader.raft.commit_index, "it is in the log")
+    eventually(lambda: leader.raft.last_index > leader.raft.commit_index, "the entry is in the log")
 
-    restored = leader.raft.restore(*outside())
+    restored = leader.raft.restore(*external_snapshot())
 
     with pytest.raises(AbortedByRestoreError):
         lost.result(PATIENCE)
     cluster.network.heal()
     restored.result(PATIENCE)
     for member in cluster.members.values():
-        eventually(lambda m=member: m.fsm.applied[:2] == [b"from", b"outside"], "the state is the snapshot's")
+        eventually(lambda m=member: m.fsm.applied[:2] == [b"from", b"outside"], "the state is restored")
         assert b"in flight" not in member.fsm.applied
 
 
@@ -100,12 +102,12 @@ def test_restore_stops_replication_to_removed_server():
         gone, other = cluster.followers(leader)
         cluster.network.drop(dst=gone.address, when=lambda message: bool(getattr(message, "entries", ())))
         leader.raft.remove_server(gone.id).result(PATIENCE)
-        assert sending_to(gone.id), "for an election timeout it is still to hear of its removal"
+        assert sending_to(gone.id), "replication must continue for one election timeout after removal"
 
-        leader.raft.restore(*outside()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(PATIENCE)
 
-        eventually(lambda: not sending_to(gone.id), "nobody sends to it any more", PATIENCE / 4)
-        eventually(lambda: other.fsm.applied == [b"from", b"outside"], "the others go on")
+        eventually(lambda: not sending_to(gone.id), "replication to it has stopped", PATIENCE / 4)
+        eventually(lambda: other.fsm.applied == [b"from", b"outside"], "the other follower restores it")
         assert gone.fsm.applied == []
 
 
@@ -126,7 +128,7 @@ def test_short_or_failing_reader_changes_nothing(cluster, change, text):
     leader = cluster.leader()
 
     with pytest.raises(SnapshotFailedError, match=text):
-        leader.raft.restore(*change(*outside())).result(PATIENCE)
+        leader.raft.restore(*change(*external_snapshot())).result(PATIENCE)
 
     cluster.write(1)
     cluster.check_nothing_lost()
@@ -140,7 +142,7 @@ class Failing(io.BytesIO):
 
 def test_restore_timeout_changes_nothing(cluster):
     with pytest.raises(EnqueueTimeoutError, match="Nothing was changed"):
-        cluster.leader().raft.restore(*outside(), timeout=0.0).result(PATIENCE)
+        cluster.leader().raft.restore(*external_snapshot(), timeout=0.0).result(PATIENCE)
 
     cluster.write(1)
     cluster.check_nothing_lost()
@@ -150,7 +152,7 @@ def test_follower_rejects_restore(cluster):
     follower = cluster.followers(cluster.leader())[0]
 
     with pytest.raises(NotLeaderError):
-        follower.raft.restore(*outside()).result(PATIENCE)
+        follower.raft.restore(*external_snapshot()).result(PATIENCE)
 
 
 def test_restore_is_rejected_while_configuration_is_uncommitted(cluster):
@@ -161,7 +163,7 @@ def test_restore_is_rejected_while_configuration_is_uncommitted(cluster):
     eventually(lambda: leader.raft.get_configuration().index > 1, "in the log")
 
     with pytest.raises(ConfigError, match="not committed yet"):
-        leader.raft.restore(*outside()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(PATIENCE)
 
 
 @pytest.mark.parametrize("arguments", [(None, io.BytesIO()), ("meta", "reader")])
@@ -171,22 +173,22 @@ def test_restore_rejects_invalid_arguments(cluster, arguments):
 
 
 def test_restore_fails_after_shutdown():
-    class Stuck(Recorder):
+    class PlainFSM(Recorder):
         pass
 
-    with Cluster(["n1"], settings=config(0.05), fsm=Stuck, make_snapshots=InmemSnapshotStore) as made:
+    with Cluster(["n1"], settings=config(0.05), fsm=PlainFSM, make_snapshots=InmemSnapshotStore) as made:
         raft = made.start().leader().raft
         made.stop("n1")
 
         with pytest.raises(Exception, match="shut down"):
-            raft.restore(*outside()).result(PATIENCE)
+            raft.restore(*external_snapshot()).result(PATIENCE)
 
 
 # -- misbehaving readers and disks --
 
 
 def test_text_reader_is_rejected_and_leader_continues(cluster):
-    meta, _ = outside()
+    meta, _ = external_snapshot()
     with pytest.raises(SnapshotFailedError, match="binary mode"):
         cluster.leader().raft.restore(meta, io.StringIO("from\noutside")).result(PATIENCE)
 
@@ -194,36 +196,36 @@ def test_text_reader_is_rejected_and_leader_continues(cluster):
     cluster.check_nothing_lost()
 
 
-class Stuck(io.BytesIO):
+class BlockingReader(io.BytesIO):
     """A reader that blocks until it is released."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.reading, self.let_go = threading.Event(), threading.Event()
+        self.reading, self.unblock = threading.Event(), threading.Event()
 
     def read(self, size=-1):
         self.reading.set()
-        self.let_go.wait(PATIENCE)
+        self.unblock.wait(PATIENCE)
         return b""
 
 
 @pytest.fixture
 def stuck():
-    reader = Stuck()
+    reader = BlockingReader()
     yield reader
-    reader.let_go.set()
+    reader.unblock.set()
 
 
 def test_blocked_reader_delays_commands_only_until_restore_timeout(cluster, stuck):
     leader = cluster.leader()
 
-    restored = leader.raft.restore(outside()[0], stuck, timeout=0.1)
+    restored = leader.raft.restore(external_snapshot()[0], stuck, timeout=0.1)
     stuck.reading.wait(PATIENCE)
 
     with pytest.raises(EnqueueTimeoutError, match="Nothing was changed"):
         restored.result(PATIENCE)
     cluster.write(3)
-    stuck.let_go.set()
+    stuck.unblock.set()
     cluster.write(1)
     cluster.check_nothing_lost()
 
@@ -231,7 +233,7 @@ def test_blocked_reader_delays_commands_only_until_restore_timeout(cluster, stuc
 def test_shutdown_fails_restore_with_blocked_reader(stuck):
     with Cluster(["n1"], settings=config(0.05), make_snapshots=InmemSnapshotStore) as made:
         raft = made.start().leader().raft
-        restored = raft.restore(outside()[0], stuck)
+        restored = raft.restore(external_snapshot()[0], stuck)
         stuck.reading.wait(PATIENCE)
 
         assert isinstance(raft.shutdown(0.05).exception(PATIENCE), ShutdownTimeoutError)
@@ -242,20 +244,20 @@ def test_shutdown_fails_restore_with_blocked_reader(stuck):
 
 def test_leadership_transfer_is_rejected_during_restore(cluster, stuck):
     leader = cluster.leader()
-    restored = leader.raft.restore(outside()[0], stuck)
+    restored = leader.raft.restore(external_snapshot()[0], stuck)
     stuck.reading.wait(PATIENCE)
 
     with pytest.raises(ConfigError, match="user restore is in progress"):
         leader.raft.leadership_transfer().result(PATIENCE)
 
-    stuck.let_go.set()
+    stuck.unblock.set()
     assert isinstance(restored.exception(PATIENCE), SnapshotFailedError)
     leader.raft.leadership_transfer().result(PATIENCE)
 
 
 @pytest.mark.parametrize("index", [-1, 2**64 - 1, 1.5])
 def test_restore_rejects_out_of_range_index(cluster, index):
-    meta, data = outside()
+    meta, data = external_snapshot()
 
     with pytest.raises(ConfigError, match="index must be an integer between 0 and"):
         cluster.leader().raft.restore(replace(meta, index=index), data)
@@ -267,7 +269,7 @@ class FailingSnapshots(InmemSnapshotStore):
     fails_at = ""
     error: Exception = OSError("the disk is on fire")
 
-    def meanwhile(self):
+    def on_flush(self):
         """Do nothing. Tests replace this hook, which runs while a user snapshot is flushed."""
 
     def create(self, *args):
@@ -291,7 +293,7 @@ class FailingSink(SnapshotSink):
 
     def flush(self):
         self._store.flushed_on = threading.current_thread().name
-        self._store.meanwhile()
+        self._store.on_flush()
 
     def close(self):
         if self._store.fails_at == "close":
@@ -320,7 +322,7 @@ def test_snapshot_store_write_failure_changes_nothing(alone, where):
     leader.snapshots.fails_at = where
 
     with pytest.raises(StorageError, match="on fire"):
-        leader.raft.restore(*outside()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(PATIENCE)
 
     alone.write(1)
     alone.check_nothing_lost()
@@ -333,7 +335,7 @@ def test_leader_stops_if_snapshot_may_or_may_not_be_on_disk(alone):
     leader.snapshots.fails_at = "close"
 
     with pytest.raises(StorageError, match="may be on disk"):
-        leader.raft.restore(*outside()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(PATIENCE)
 
     assert leader.raft.wait_stopped(PATIENCE)
     assert isinstance(leader.raft.failure, StorageError)
@@ -345,7 +347,7 @@ def test_restore_on_full_disk_changes_nothing(alone):
     leader.snapshots.fails_at, leader.snapshots.error = "close", StoreFullError("no room")
 
     with pytest.raises(StoreFullError):
-        leader.raft.restore(*outside()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(PATIENCE)
 
     alone.write(1)
     alone.check_nothing_lost()
@@ -361,7 +363,7 @@ def test_failed_log_deletion_fails_restore_and_stops_leader(alone):
     leader.store.delete_range = fails
 
     with pytest.raises(LeadershipLostError, match="on its disk"):
-        leader.raft.restore(*outside()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(PATIENCE)
     assert leader.raft.wait_stopped(PATIENCE)
 
 
@@ -369,8 +371,8 @@ def test_restored_state_is_not_readable_until_quorum_has_it(cluster):
     leader = cluster.leader()
     cluster.write(1)
     cluster.network.drop(when=lambda message: isinstance(message, InstallSnapshotRequest))
-    restored = leader.raft.restore(*outside())
-    eventually(lambda: leader.fsm.applied == [b"from", b"outside"], "the leader has it")
+    restored = leader.raft.restore(*external_snapshot())
+    eventually(lambda: leader.fsm.applied == [b"from", b"outside"], "the leader has restored it")
 
     with pytest.raises(ReadTimeoutError):
         leader.raft.read_index(0.2).result(PATIENCE)
@@ -408,7 +410,7 @@ def test_shutdown_during_fsm_restore_keeps_old_state(tmp_path):
     with open_alone(tmp_path, Slow()) as raft:
         raft.wait_for_leader(PATIENCE)
         raft.apply(b"old").result(PATIENCE)
-        restored = raft.restore(*outside())
+        restored = raft.restore(*external_snapshot())
         assert reading.wait(PATIENCE)
         late = raft.apply(b"late")
 
@@ -431,7 +433,7 @@ def test_restore_into_discarding_snapshot_store_is_rejected():
         alone.start().write(2)
 
         with pytest.raises(StorageError, match=r"did not retain the snapshot\. Nothing was changed"):
-            alone.leader().raft.restore(*outside()).result(PATIENCE)
+            alone.leader().raft.restore(*external_snapshot()).result(PATIENCE)
 
         alone.write(1)
         alone.check_nothing_lost()
@@ -445,7 +447,7 @@ def test_restored_snapshot_is_flushed_on_snapshot_thread(alone):
     alone.write(1)
     leader = alone.leader()
 
-    leader.raft.restore(*outside()).result(PATIENCE)
+    leader.raft.restore(*external_snapshot()).result(PATIENCE)
 
     assert leader.snapshots.flushed_on.endswith("-snap")
 
@@ -453,17 +455,17 @@ def test_restored_snapshot_is_flushed_on_snapshot_thread(alone):
 def test_abandoned_blocked_reader_does_not_hang_later_calls(alone, stuck):
     alone.write(1)
     raft = alone.leader().raft
-    early = raft.restore(outside()[0], stuck, timeout=0.05)
+    early = raft.restore(external_snapshot()[0], stuck, timeout=0.05)
     assert stuck.reading.wait(PATIENCE)
-    queued = [raft.restore(*outside()), raft.snapshot()]
+    queued = [raft.restore(*external_snapshot()), raft.snapshot()]
     assert isinstance(early.exception(PATIENCE), EnqueueTimeoutError)
 
-    for future in (*queued, raft.restore(*outside()), raft.snapshot()):
+    for future in (*queued, raft.restore(*external_snapshot()), raft.snapshot()):
         with pytest.raises(EnqueueTimeoutError, match="restore call is still blocked"):
             future.result(PATIENCE)
 
-    stuck.let_go.set()
-    eventually(lambda: raft.restore(*outside()).exception(PATIENCE) is None, "it can be done again")
+    stuck.unblock.set()
+    eventually(lambda: raft.restore(*external_snapshot()).exception(PATIENCE) is None, "restore works again")
 
 
 class Endless(io.RawIOBase):
@@ -475,20 +477,20 @@ class Endless(io.RawIOBase):
 
 def test_endless_reader_is_abandoned_after_timeout_or_shutdown(alone):
     raft = alone.leader().raft
-    meta = replace(outside()[0], size=10**12)
+    meta = replace(external_snapshot()[0], size=10**12)
 
     assert isinstance(raft.restore(meta, Endless(), timeout=0.05).exception(PATIENCE), EnqueueTimeoutError)
 
-    eventually(lambda: raft.restore(*outside()).exception(PATIENCE) is None, "another one can be restored")
+    eventually(lambda: raft.restore(*external_snapshot()).exception(PATIENCE) is None, "restore works again")
     restored = raft.restore(meta, Endless())
-    eventually(lambda: raft._node.snapshotter.is_writing, "it is being read")
+    eventually(lambda: raft._node.snapshotter.is_writing, "the snapshot is being written")
     raft.shutdown().result(PATIENCE)
     assert isinstance(restored.exception(PATIENCE), RaftShutdownError)
 
 
 def test_reader_longer_than_its_metadata_is_not_read_to_the_end(alone):
     with pytest.raises(SnapshotFailedError, match="has more than 12 bytes but its metadata says 12"):
-        alone.leader().raft.restore(replace(outside()[0], size=12), Endless()).result(PATIENCE)
+        alone.leader().raft.restore(replace(external_snapshot()[0], size=12), Endless()).result(PATIENCE)
 
 
 def test_reader_raising_system_exit_fails_only_the_restore(alone):
@@ -497,24 +499,24 @@ def test_reader_raising_system_exit_fails_only_the_restore(alone):
             raise SystemExit
 
     with pytest.raises(SnapshotFailedError, match="SystemExit"):
-        alone.leader().raft.restore(outside()[0], Exiting()).result(PATIENCE)
+        alone.leader().raft.restore(external_snapshot()[0], Exiting()).result(PATIENCE)
     alone.write(1)
 
 
 def test_snapshot_requested_during_restore_completes(alone):
     alone.write(1)
-    leader, asked = alone.leader(), []
-    leader.snapshots.meanwhile = lambda: asked.append(leader.raft.snapshot())
+    leader, futures = alone.leader(), []
+    leader.snapshots.on_flush = lambda: futures.append(leader.raft.snapshot())
 
-    leader.raft.restore(*outside()).result(PATIENCE)
+    leader.raft.restore(*external_snapshot()).result(PATIENCE)
 
-    error = asked[0].exception(PATIENCE)
+    error = futures[0].exception(PATIENCE)
     assert error is None or isinstance(error, NothingNewToSnapshotError)
 
 
 def test_restore_fails_if_leader_is_partitioned_while_reading(cluster, stuck):
     leader = cluster.leader()
-    restored = leader.raft.restore(outside()[0], stuck)
+    restored = leader.raft.restore(external_snapshot()[0], stuck)
     assert stuck.reading.wait(PATIENCE)
 
     cluster.network.partition([leader.address])

@@ -76,10 +76,10 @@ def test_follower_and_nonvoter_return_snapshot_on_repeated_request():
     with Cluster(settings=config(), make_snapshots=InmemSnapshotStore) as cluster:
         cluster.start().write(3)
         leader = cluster.leader()
-        quiet = cluster.join("n9")
-        leader.raft.add_nonvoter("n9", quiet.address).result(PATIENCE)
+        nonvoter = cluster.join("n9")
+        leader.raft.add_nonvoter("n9", nonvoter.address).result(PATIENCE)
         last = leader.raft.barrier().result(PATIENCE)
-        for member in (*cluster.followers(leader), quiet):
+        for member in (*cluster.followers(leader), nonvoter):
             member.raft.wait_applied(last, PATIENCE)
             found = back_up(member.raft)
             assert found[1].count(b"\n") == 2
@@ -112,7 +112,7 @@ def test_few_large_commands_trigger_snapshot_and_compaction(tmp_path):
     with open_alone(tmp_path, snapshot_bytes=1_000_000, trailing_bytes=500_000) as raft:
         write(raft, 40, 100_000)
 
-        eventually(lambda: raft.status().first_index > 25, "the log has lost its beginning")
+        eventually(lambda: raft.status().first_index > 25, "the log is compacted")
         status = raft.status()
         assert status.last_index - status.first_index < 20
 
@@ -122,7 +122,7 @@ def test_small_commands_are_retained_up_to_trailing_logs(tmp_path):
         write(raft, 300)
         raft.snapshot().result(PATIENCE)
 
-        eventually(lambda: raft.status().first_index > 1, "the log has lost its beginning")
+        eventually(lambda: raft.status().first_index > 1, "the log is compacted")
         assert raft.status().last_index - raft.status().first_index == 99
 
 
@@ -133,7 +133,7 @@ def test_trailing_bytes_applies_after_restart(tmp_path):
         write(raft, 1)
         raft.snapshot().result(PATIENCE)
 
-        eventually(lambda: raft.status().first_index > 14, "the log has lost its beginning")
+        eventually(lambda: raft.status().first_index > 14, "the log is compacted")
         assert raft.status().last_index - raft.status().first_index >= 4
 
 
@@ -147,7 +147,7 @@ def test_short_lived_process_still_takes_snapshots(tmp_path, count, size):
             assert is_second or raft.status().snapshot_index == 0  # the second run may already take one
 
     with open_alone(tmp_path, **settings) as raft:
-        eventually(lambda: raft.status().snapshot_index > count, "it is taken at once")
+        eventually(lambda: raft.status().snapshot_index > count, "a snapshot is taken at startup")
 
 
 def test_compaction_missed_by_killed_process_happens_on_restart(tmp_path):
@@ -157,7 +157,7 @@ def test_compaction_missed_by_killed_process_happens_on_restart(tmp_path):
         assert raft.status().first_index == 1
 
     with open_alone(tmp_path, trailing_logs=10) as raft:
-        eventually(lambda: raft.status().first_index > 30, "the log has lost its beginning")
+        eventually(lambda: raft.status().first_index > 30, "the log is compacted")
 
 
 def test_large_state_is_not_rewritten_for_small_changes(tmp_path):
@@ -167,7 +167,7 @@ def test_large_state_is_not_rewritten_for_small_changes(tmp_path):
 
     with open_alone(tmp_path, Large, snapshot_bytes=100_000) as raft:
         write(raft, 20, 50_000)
-        first = eventually(lambda: raft.status().snapshot_index, "the first one")
+        first = eventually(lambda: raft.status().snapshot_index, "the first snapshot is taken")
         write(raft, 20, 50_000)
 
         assert raft.status().snapshot_index == first
@@ -190,7 +190,7 @@ def test_nearly_full_disk_warns_once_until_space_is_freed(tmp_path, caplog):
     caplog.set_level(logging.INFO, "pyraft")
     runtime, snapshots = SmallDisk(), FileSnapshotStore(tmp_path)
 
-    def said(text):
+    def logged_levels(text):
         return [record.levelname for record in caplog.records if text in record.getMessage()]
 
     with Cluster(
@@ -198,15 +198,15 @@ def test_nearly_full_disk_warns_once_until_space_is_freed(tmp_path, caplog):
     ) as made:
         made._from_parts = lambda member, transport: _with(runtime, made, member, transport)
         made.start()
-        assert said("nearly full") == []
+        assert logged_levels("nearly full") == []
         runtime.free = 4_000_000
-        eventually(lambda: said("nearly full"), "it is said")
+        eventually(lambda: logged_levels("nearly full"), "the warning is logged")
         runtime.free = 5_500_000  # not yet enough to clear the warning
         runtime.free = 50_000_000
-        eventually(lambda: said("has enough space again"), "that, too")
+        eventually(lambda: logged_levels("has enough space again"), "the recovery is logged")
 
-    assert said("nearly full") == ["WARNING"]
-    assert said("has enough space again") == ["INFO"]
+    assert logged_levels("nearly full") == ["WARNING"]
+    assert logged_levels("has enough space again") == ["INFO"]
 
 
 def _with(runtime, cluster, member, transport):

@@ -66,8 +66,8 @@ def test_automatic_snapshots_compact_log_and_keep_trailing_entries():
         cluster.start().write(60)
 
         for member in cluster.members.values():
-            eventually(lambda m=member: m.raft.status().snapshot_index >= 40, f"{member.id} took one")
-            eventually(lambda m=member: m.store.first_index() > 20, f"{member.id} cut its log")
+            eventually(lambda m=member: m.raft.status().snapshot_index >= 40, f"{member.id} took a snapshot")
+            eventually(lambda m=member: m.store.first_index() > 20, f"{member.id} compacted its log")
             status = member.raft.status()
             assert status.last_index - member.store.first_index() + 1 >= 5
         cluster.check_nothing_lost()
@@ -91,13 +91,13 @@ def test_restart_applies_committed_entries_without_leader():
     with cluster_with() as cluster:
         cluster.start().write(30)
         for member in cluster.members.values():
-            eventually(lambda m=member: len(m.fsm.applied) == 30, "all have applied all")
+            eventually(lambda m=member: len(m.fsm.applied) == 30, "all writes are applied")
         cluster.stop(*cluster.members)
 
         one = cluster.members["n1"]
         cluster.start("n1")
 
-        eventually(lambda: len(one.fsm.applied) >= 29, "it has applied what it knew to be committed")
+        eventually(lambda: len(one.fsm.applied) >= 29, "n1 applies the entries known to be committed")
         assert one.raft.leader_id is None
 
 
@@ -110,7 +110,7 @@ def test_follower_behind_compacted_log_receives_snapshot():
         cluster.write(60, among=others)
         # Restart the others so that the old entries are not in their caches either.
         for id in others:
-            eventually(lambda id=id: cluster.members[id].store.first_index() > 20, "the log is cut")
+            eventually(lambda id=id: cluster.members[id].store.first_index() > 20, "the log is compacted")
         cluster.stop(*others)
         cluster.start(*others)
 
@@ -124,7 +124,7 @@ def test_new_voter_catches_up_from_snapshot():
     with cluster_with(**SMALL) as cluster:
         cluster.start().write(60)
         leader = cluster.leader()
-        eventually(lambda: leader.store.first_index() > 20, "the log is cut")
+        eventually(lambda: leader.store.first_index() > 20, "the log is compacted")
         cluster.stop(*cluster.members)
         cluster.start()
         new = cluster.join("n4")
@@ -139,7 +139,7 @@ def test_large_snapshot_is_sent_over_grpc_and_survives_restart(tmp_path):
         cluster.start()
         cluster.write(60, size=100_000)
         leader = cluster.leader()
-        eventually(lambda: leader.raft.status().first_index > 20, "the log is cut")
+        eventually(lambda: leader.raft.status().first_index > 20, "the log is compacted")
         new = cluster.join("n4")
         cluster.change(lambda raft: raft.add_voter("n4", new.address, timeout=PATIENCE))
         cluster.stop(*cluster.members)
@@ -152,21 +152,21 @@ def test_large_snapshot_is_sent_over_grpc_and_survives_restart(tmp_path):
 # -- failures --
 
 
-class Stubborn(Recorder):
+class RaisingSnapshotFSM(Recorder):
     """An FSM that raises in ``snapshot()``."""
 
     def snapshot(self):
         raise ValueError("not today")
 
 
-class Silent(FSMSnapshot):
+class EmptySnapshot(FSMSnapshot):
     released = 0
 
     def persist(self, sink):
         pass
 
     def release(self):
-        Silent.released += 1
+        EmptySnapshot.released += 1
 
 
 class Writing(FSMSnapshot):
@@ -192,7 +192,7 @@ class Exiting(FSMSnapshot):
 @pytest.mark.parametrize(
     ("state", "error", "text"),
     [
-        (Silent, SnapshotFailedError, "wrote nothing"),
+        (EmptySnapshot, SnapshotFailedError, "wrote nothing"),
         (Writing, SnapshotFailedError, "the state went away"),
         (Closing, SnapshotFailedError, "the state went away"),
         (Exiting, SnapshotFailedError, "no more"),
@@ -240,7 +240,7 @@ def test_sink_accepts_any_buffer_type():
 
 
 def test_server_continues_when_fsm_snapshot_raises():
-    with alone(Stubborn, snapshot_threshold=1, snapshot_interval=0.01) as cluster:
+    with alone(RaisingSnapshotFSM, snapshot_threshold=1, snapshot_interval=0.01) as cluster:
         cluster.start().write(20)
 
         with pytest.raises(SnapshotFailedError, match="not today"):
@@ -249,7 +249,7 @@ def test_server_continues_when_fsm_snapshot_raises():
         cluster.write(1)
 
 
-class Forgetful(Recorder):
+class UnrestorableFSM(Recorder):
     """An FSM that cannot restore its own snapshots."""
 
     def restore(self, source):
@@ -261,13 +261,13 @@ def test_server_does_not_start_if_fsm_restore_fails():
         cluster.start().write(2)
         cluster.leader().raft.snapshot().result(PATIENCE)
         cluster.stop("n1")
-        cluster._make_fsm = Forgetful
+        cluster._make_fsm = UnrestorableFSM
 
         with pytest.raises(FSMFailedError, match=r"what is this\?.*no data was lost\. Fix the FSM"):
             cluster.start()
 
 
-class Dated(Recorder):
+class OutdatedFSM(Recorder):
     """An FSM that cannot restore a snapshot containing the second command."""
 
     def restore(self, source):
@@ -288,9 +288,9 @@ def test_snapshot_rejected_by_fsm_is_skipped_only_if_log_covers_it(tmp_path, tra
 
     if not trailing:
         with pytest.raises(FSMFailedError, match=r"colour.*no data was lost\. Fix the FSM"):
-            open_alone(tmp_path, config=settings, fsm=Dated())
+            open_alone(tmp_path, config=settings, fsm=OutdatedFSM())
         return
-    fsm = Dated()
+    fsm = OutdatedFSM()
     with open_alone(tmp_path, config=settings, fsm=fsm) as raft:
         raft.read_index().result(PATIENCE)
         assert fsm.applied == [b"one", b"two"]
@@ -300,10 +300,10 @@ def test_follower_stops_if_fsm_cannot_restore_received_snapshot():
     with cluster_with(**SMALL) as cluster:
         cluster.start().write(60)
         leader = cluster.leader()
-        eventually(lambda: leader.store.first_index() > 20, "the log is cut")
+        eventually(lambda: leader.store.first_index() > 20, "the log is compacted")
         cluster.stop(*cluster.members)
         cluster.start()
-        cluster._make_fsm = Forgetful
+        cluster._make_fsm = UnrestorableFSM
         new = cluster.join("n4")
 
         cluster.leader().raft.add_nonvoter("n4", new.address).result(PATIENCE)
@@ -313,7 +313,7 @@ def test_follower_stops_if_fsm_cannot_restore_received_snapshot():
         assert "what is this?" in str(new.raft.failure)
 
 
-class Broken(InmemSnapshotStore):
+class CorruptibleStore(InmemSnapshotStore):
     """A snapshot store whose snapshots can be made unreadable."""
 
     damaged = False
@@ -325,7 +325,7 @@ class Broken(InmemSnapshotStore):
 
 
 def test_leader_replaces_corrupt_snapshot_for_follower_that_needs_it():
-    with Cluster(settings=config(2.0, trailing_logs=2), make_snapshots=Broken) as cluster:
+    with Cluster(settings=config(2.0, trailing_logs=2), make_snapshots=CorruptibleStore) as cluster:
         cluster.start().write(10)
         for member in cluster.members.values():
             eventually(lambda m=member: len(m.fsm.applied) == 10, "applied")
@@ -350,17 +350,17 @@ def test_leader_replaces_corrupt_snapshot_for_follower_that_needs_it():
 
 
 @pytest.fixture
-def short_memory(monkeypatch):
+def tiny_log_cache(monkeypatch):
     """Shrink the log cache to one entry, as if much more had been written."""
     monkeypatch.setattr(Runtime, "limits", Limits(recent_entries=1, chunk_entries=1))
 
 
-def test_leader_replaces_corrupt_snapshot_without_new_entries(short_memory):
-    with Cluster(settings=config(2.0, trailing_logs=0), make_snapshots=Broken) as cluster:
+def test_leader_replaces_corrupt_snapshot_without_new_entries(tiny_log_cache):
+    with Cluster(settings=config(2.0, trailing_logs=0), make_snapshots=CorruptibleStore) as cluster:
         cluster.start().write(10)
         leader = cluster.leader()
         damaged = leader.raft.snapshot().result(PATIENCE).id
-        eventually(lambda: leader.store.last_index() == 0, "the log is cut")
+        eventually(lambda: leader.store.last_index() == 0, "the log is compacted")
         original = leader.snapshots.open
 
         def open(id):
@@ -375,12 +375,12 @@ def test_leader_replaces_corrupt_snapshot_without_new_entries(short_memory):
         cluster.check_nothing_lost()
 
 
-def damage(directory, id, file="state.bin"):
+def corrupt(directory, id, file="state.bin"):
     """Corrupt one file of the snapshot ``id``."""
     (directory / "snapshots" / id / file).write_bytes(b"damaged")
 
 
-def test_older_snapshot_is_not_sent_if_log_is_compacted_past_it(tmp_path, short_memory):
+def test_older_snapshot_is_not_sent_if_log_is_compacted_past_it(tmp_path, tiny_log_cache):
     numbers = itertools.count()
     with Cluster(
         settings=config(2.0, trailing_logs=2),
@@ -390,15 +390,13 @@ def test_older_snapshot_is_not_sent_if_log_is_compacted_past_it(tmp_path, short_
         leader = cluster.leader()
         behind, other = cluster.followers(leader)
         leader.raft.snapshot().result(PATIENCE)
-        eventually(
-            lambda: behind.raft.last_index == leader.raft.last_index, "it has what the snapshot covers"
-        )
+        eventually(lambda: behind.raft.last_index == leader.raft.last_index, "the follower has caught up")
         cluster.stop(behind.id)
         cluster.write(20, among=[leader.id, other.id])
         newest = leader.raft.snapshot().result(PATIENCE)
-        eventually(lambda: leader.store.first_index() > 20, "the log is cut")
+        eventually(lambda: leader.store.first_index() > 20, "the log is compacted")
         [directory] = [path.parents[1] for path in tmp_path.glob(f"*/snapshots/{newest.id}")]
-        damage(directory, newest.id)
+        corrupt(directory, newest.id)
 
         cluster.start(behind.id)
 
@@ -415,9 +413,9 @@ def test_server_does_not_fall_back_when_newest_snapshot_is_unlisted(tmp_path):
         for _ in range(2):
             cluster.write(3)
             newest = cluster.leader().raft.snapshot().result(PATIENCE)
-        eventually(lambda: cluster.members["n1"].store.last_index() == 0, "the log is cut")
+        eventually(lambda: cluster.members["n1"].store.last_index() == 0, "the log is compacted")
         cluster.stop("n1")
-        damage(tmp_path, newest.id, "meta.json")
+        corrupt(tmp_path, newest.id, "meta.json")
 
         with pytest.raises(
             CorruptStoreError, match="was committed, so a snapshot or part of the log is lost"
@@ -438,7 +436,7 @@ def test_server_without_log_does_not_fall_back_from_corrupt_snapshot(tmp_path, h
     snapshots, store = FileSnapshotStore(tmp_path, retain=2), InmemStore()
     store.set(BALLOT_KEY, encode_ballot(Ballot(1)))
     received(snapshots, 50)
-    damage(tmp_path, received(snapshots, 100))
+    corrupt(tmp_path, received(snapshots, 100))
     settings = dataclasses.replace(config(), local_id="n1")
     transport = InmemTransport(InmemNetwork(), "n1.test:1")
 
@@ -450,7 +448,7 @@ def test_server_without_log_does_not_fall_back_from_corrupt_snapshot(tmp_path, h
             recover_cluster(settings, Recorder(), store, store, snapshots, transport, configuration)
 
 
-class Overtaken(InmemSnapshotStore):
+class SupersedingStore(InmemSnapshotStore):
     """A snapshot store that receives a newer snapshot from a leader while its first one is being written."""
 
     def create(self, version, index, *rest):
@@ -464,14 +462,14 @@ class Overtaken(InmemSnapshotStore):
 
 def test_snapshots_continue_after_one_is_superseded_while_written():
     settings = config(ALONE, snapshot_threshold=10, snapshot_interval=0.01)
-    with Cluster(["n1"], settings=settings, make_snapshots=Overtaken) as cluster:
+    with Cluster(["n1"], settings=settings, make_snapshots=SupersedingStore) as cluster:
         cluster.start().write(10)
         member = cluster.members["n1"]
-        eventually(lambda: member.snapshots.list(), "the first one was overtaken")
+        eventually(lambda: member.snapshots.list(), "the first snapshot is superseded")
 
         cluster.write(30)
 
-        eventually(lambda: member.raft.status().snapshot_index >= 20, "another one is taken")
+        eventually(lambda: member.raft.status().snapshot_index >= 20, "another snapshot is taken")
 
 
 def test_full_disk_fails_snapshot_but_not_server():

@@ -76,7 +76,7 @@ def read(home: Path) -> list[object]:
     return found
 
 
-def damage(home: Path, rng: random.Random) -> str:
+def corrupt(home: Path, rng: random.Random) -> str:
     """Corrupt one file in one place and return a description of the change."""
     files = sorted(
         path for path in home.rglob("*") if path.is_file() and path.suffix not in (".lock", ".log")
@@ -111,7 +111,7 @@ def damage(home: Path, rng: random.Random) -> str:
     return f"{path.name}: {how} at {where} (page {where // PAGE}, byte {where % PAGE})"
 
 
-def judge(home: Path, expected: list[object]) -> str:
+def classify(home: Path, expected: list[object]) -> str:
     """Read a corrupt copy and return "served", "refused", or a description of the wrong result."""
     try:
         found = read(home)
@@ -135,7 +135,7 @@ def in_a_process(home: Path, expected: list[object]) -> str:
     if not child:
         signal.alarm(60)
         try:
-            result = judge(home, expected)
+            result = classify(home, expected)
         except BaseException as error:
             result = f"not one of ours: {error!r}"
         os.write(into, result.encode()[:4000])
@@ -159,7 +159,7 @@ def main(directory: str, first: str, last: str) -> None:
         rng = random.Random(seed)
         shutil.rmtree(copy)
         shutil.copytree(rng.choice([healthy, killed]), copy)
-        what = damage(copy, rng)
+        what = corrupt(copy, rng)
         result = in_a_process(copy, expected)
         results[result.split(":")[0]] += 1
         if result not in ("served", "refused"):

@@ -63,7 +63,7 @@ def flipped_in_the_vote(data: Path, last: bytes) -> None:
     flip(data, b"uBallot", len(b"uBallot") + 8)
 
 
-DAMAGES = {
+CORRUPTIONS = {
     emptied: ["is empty", "log and votes are lost"],
     removed: ["is missing", "log and votes are lost"],
     cut_in_half: ["truncated"],
@@ -73,7 +73,7 @@ DAMAGES = {
 }
 
 
-@pytest.mark.parametrize("damage", DAMAGES, ids=lambda damage: damage.__name__)
+@pytest.mark.parametrize("damage", CORRUPTIONS, ids=lambda damage: damage.__name__)
 def test_corrupt_directory_is_rejected_and_suggested_fix_works(tmp_path, damage):
     with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
         victim = cluster.start().followers(of=cluster.leader())[0].id
@@ -83,16 +83,16 @@ def test_corrupt_directory_is_rejected_and_suggested_fix_works(tmp_path, damage)
         cluster.stop(victim)
         damage(cluster.directory(victim) / "data.mdb", last)
 
-        with pytest.raises(CorruptStoreError) as refused:
+        with pytest.raises(CorruptStoreError) as rejected:
             cluster.start(victim)
 
-        assert isinstance(refused.value, NodeFailedError)
+        assert isinstance(rejected.value, NodeFailedError)
         for words in (
             cluster.directory(victim),
             "move its data directory away",
-            *DAMAGES[damage],
+            *CORRUPTIONS[damage],
         ):
-            assert str(words) in str(refused.value)
+            assert str(words) in str(rejected.value)
 
         # The caller still owns the transport that it passed in, so close it here.
         cluster.network._transports[cluster.members[victim].address].close()
@@ -109,9 +109,9 @@ def test_bit_flip_found_during_replay_stops_only_that_server(tmp_path):
         victim = cluster.members[cluster.start().followers(of=cluster.leader())[0].id]
         cluster.write(20)
         cluster.check_nothing_lost()
-        damaged = cluster.acknowledged[9]
+        corrupt = cluster.acknowledged[9]
         cluster.stop(victim.id)
-        flip(cluster.directory(victim.id) / "data.mdb", damaged, len(damaged) - 1)
+        flip(cluster.directory(victim.id) / "data.mdb", corrupt, len(corrupt) - 1)
 
         cluster.start(victim.id)
 
@@ -119,11 +119,11 @@ def test_bit_flip_found_during_replay_stops_only_that_server(tmp_path):
         assert type(victim.raft.failure) is CorruptStoreError
         for words in ("is corrupt", "does not match its checksum", "move its data directory away"):
             assert words in str(victim.raft.failure)
-        assert damaged not in victim.fsm.applied
+        assert corrupt not in victim.fsm.applied
         assert cluster.acknowledged[: len(victim.fsm.applied)] == victim.fsm.applied
-        refused = victim.raft.apply(b"x").exception(timeout=0)
-        assert type(refused) is RaftShutdownError
-        assert refused.__cause__ is victim.raft.failure
+        rejected = victim.raft.apply(b"x").exception(timeout=0)
+        assert type(rejected) is RaftShutdownError
+        assert rejected.__cause__ is victim.raft.failure
         victim.raft.shutdown().result(timeout=PATIENCE)
 
         others = [id for id in cluster.members if id != victim.id]
@@ -136,11 +136,11 @@ def test_bit_flip_found_during_replay_stops_only_that_server(tmp_path):
 # -- write failures --
 
 
-class Trouble:
+class Fault:
     """A way to make a store fail, with the error that is expected."""
 
-    def __init__(self, begin, words, kind=StorageError):
-        self.begin = begin
+    def __init__(self, inject, words, kind=StorageError):
+        self.inject = inject
         self.words = words
         self.kind = kind
 
@@ -151,33 +151,33 @@ def fill_the_map(store):
 
 
 def fail_before(code):
-    def begin(store):
+    def inject(store):
         def fail(txn):
             raise OSError(code, os.strerror(code))
 
         store._environment._commit = fail
 
-    return begin
+    return inject
 
 
 def fail_after(code):
     """Return a fault in which the commit reaches the disk but the following fsync reports an error."""
 
-    def begin(store):
+    def inject(store):
         def fail(txn):
             txn.commit()
             raise OSError(code, os.strerror(code))
 
         store._environment._commit = fail
 
-    return begin
+    return inject
 
 
-TROUBLES = {
-    "full map": Trouble(fill_the_map, ["max_map_size", "Raise the limit"], StoreFullError),
-    "full disk (injected)": Trouble(fail_before(errno.ENOSPC), ["not enough disk space"], StoreFullError),
-    "EIO, nothing written": Trouble(fail_before(errno.EIO), ["cannot write", "Input/output error"]),
-    "EIO, all written": Trouble(fail_after(errno.EIO), ["cannot write", "Input/output error"]),
+FAULTS = {
+    "full map": Fault(fill_the_map, ["max_map_size", "Raise the limit"], StoreFullError),
+    "full disk (injected)": Fault(fail_before(errno.ENOSPC), ["not enough disk space"], StoreFullError),
+    "EIO, nothing written": Fault(fail_before(errno.EIO), ["cannot write", "Input/output error"]),
+    "EIO, all written": Fault(fail_after(errno.EIO), ["cannot write", "Input/output error"]),
 }
 
 
@@ -199,14 +199,14 @@ def is_caused_by(error, cause):
     return False
 
 
-@pytest.mark.parametrize("trouble", TROUBLES)
+@pytest.mark.parametrize("trouble", FAULTS)
 def test_leader_with_failing_disk_stops_and_no_acknowledged_write_is_lost(tmp_path, trouble):
-    trouble = TROUBLES[trouble]
+    trouble = FAULTS[trouble]
     with leaves_no_thread(), DiskCluster(tmp_path) as cluster:
         victim = cluster.start().leader()
         cluster.write(5)
 
-        trouble.begin(victim.store)
+        trouble.inject(victim.store)
         futures = cluster.push(victim, until=lambda: victim.raft.state is not RaftState.LEADER)
         assert victim.raft.wait_stopped(timeout=PATIENCE)
 
@@ -223,8 +223,8 @@ def test_leader_with_failing_disk_stops_and_no_acknowledged_write_is_lost(tmp_pa
             else:
                 assert isinstance(error, NotAppliedError | RaftShutdownError)
         assert type(failed[0]) is LeadershipLostError
-        refused = victim.raft.apply(b"x").exception(timeout=0)
-        assert refused.__cause__ is failure
+        rejected = victim.raft.apply(b"x").exception(timeout=0)
+        assert rejected.__cause__ is failure
         victim.raft.shutdown().result(timeout=PATIENCE)
 
         others = [id for id in cluster.members if id != victim.id]
@@ -236,15 +236,15 @@ def test_leader_with_failing_disk_stops_and_no_acknowledged_write_is_lost(tmp_pa
         cluster.check_nothing_lost()
 
 
-@pytest.mark.parametrize("trouble", TROUBLES)
+@pytest.mark.parametrize("trouble", FAULTS)
 def test_follower_with_failing_disk_stops_and_cluster_continues(tmp_path, trouble):
-    trouble = TROUBLES[trouble]
+    trouble = FAULTS[trouble]
     with leaves_no_thread(), DiskCluster(tmp_path) as cluster:
         leader = cluster.start().leader()
         victim = cluster.followers(of=leader)[0]
         cluster.write(5)
 
-        trouble.begin(victim.store)
+        trouble.inject(victim.store)
         term = leader.raft.term
         others = [id for id in cluster.members if id != victim.id]
         cluster.push(leader, until=lambda: not victim.runs)
@@ -343,10 +343,10 @@ with Cluster(root=root, settings=config(1.0)) as cluster:
     victim.raft.shutdown().result(timeout=PATIENCE)
     cluster.write(5, among=[id for id in cluster.members if id != victim.id])
 
-    # Still full: refused in the same words, and unharmed.
+    # The disk is still full: the server fails with the same error and its data stays intact.
     try:
         cluster.start(victim.id)
-        # What it missed may fit into the last pages, so go on until nothing does.
+        # The missed entries may fit into the last pages, so keep writing until nothing fits.
         cluster.push(cluster.leader(), until=lambda: victim.raft.state is RaftState.SHUTDOWN)
         assert victim.raft.wait_stopped(timeout=PATIENCE)
         failure = victim.raft.failure

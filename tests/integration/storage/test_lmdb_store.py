@@ -75,7 +75,7 @@ from pyraft.logstore import LMDBStore
 
 
 @pytest.mark.skipif(
-    sys.platform != "linux", reason="elsewhere nobody can tell when the folder's names are on the disk"
+    sys.platform != "linux", reason="only Linux waits in sync() until directory entries are on disk"
 )
 def test_store_can_be_created_under_unreadable_parent_directory(path, monkeypatch):
     """An example is a directory with mode 711 that belongs to another user."""
@@ -260,10 +260,10 @@ def test_file_missing_only_free_pages_is_healthy(path, monkeypatch):
             store.store_logs([Log(index, 1, data=b"x" * 100)])
         if step < 0:
             store.replace_suffix([Log(-step, term, data=b"x" * 100)])
-    figures = store.stats()
+    stats = store.stats()
     store.close()
     file = path / "data.mdb"
-    assert file.stat().st_size < figures["used_bytes"]
+    assert file.stat().st_size < stats["used_bytes"]
 
     cut = file.stat().st_size // 2
     torn = shutil.copytree(path, path.with_name("torn"))
@@ -274,7 +274,7 @@ def test_file_missing_only_free_pages_is_healthy(path, monkeypatch):
 
     store = LMDBStore(path)
     assert store.last_index() == 15
-    assert file.stat().st_size >= figures["used_bytes"]
+    assert file.stat().st_size >= stats["used_bytes"]
     store.close()
 
 
@@ -330,7 +330,7 @@ def test_leaked_page_is_not_corruption(path):
     assert lmdb_file._look_at_pages(file) == []
 
 
-OPEN_DAMAGED = """
+OPEN_CORRUPT = """
 import pathlib
 from pyraft.logstore._lmdb import verify as lmdb_file
 home = pathlib.Path(sys.argv[1])
@@ -356,7 +356,7 @@ for page in range(2, len(healthy) // 4096):
 
 @pytest.mark.parametrize("damage", ["zeros", "number of records"])
 def test_corrupt_page_neither_hides_entries_nor_kills_process(filled, damage):
-    assert run(OPEN_DAMAGED, filled, damage).count("refused") > 15
+    assert run(OPEN_CORRUPT, filled, damage).count("refused") > 15
 
 
 @pytest.mark.parametrize("size", [0, 1, 100, 4096, 5000])
@@ -614,7 +614,7 @@ def test_child_that_outlives_parent_does_not_keep_lock(path):
 store = LMDBStore(sys.argv[1])
 if os.fork() == 0:
     print("running", flush=True)
-    os.read(int(sys.argv[2]), 1)  # until the test lets go
+    os.read(int(sys.argv[2]), 1)  # until the test closes the pipe
     os._exit(0)
 os._exit(0)
 """,
@@ -748,7 +748,7 @@ def test_full_disk_raises_store_full_until_reopened(tmp_path):
     mounted.mkdir()
     mount = ["unshare", "-Urm", "sh", "-c", 'mount -t tmpfs -o size=2m tmpfs "$0" && exec "$@"', str(mounted)]
     if not shutil.which("unshare") or subprocess.run([*mount, "true"], capture_output=True).returncode:
-        pytest.skip("no mount of our own here: see the test with an injected ENOSPC")
+        pytest.skip("cannot mount a tmpfs here; another test injects ENOSPC")
     done = subprocess.run(
         [*mount, sys.executable, "-c", PRELUDE + FILL_THE_DISK, str(mounted / "store")],
         capture_output=True,
@@ -1005,17 +1005,17 @@ def test_block_can_be_split_at_any_entry(path):
 def test_stats_report_space_usage(path):
     store = LMDBStore(path, map_size=1 << 20, sync=False)
     store.store_logs(entries(5, 104, size=2000))
-    figures = store.stats()
-    assert figures["map_size"] == 1 << 20
-    assert figures["entries"] == 100
-    assert 200_000 < figures["live_bytes"] <= figures["used_bytes"] < 300_000
+    stats = store.stats()
+    assert stats["map_size"] == 1 << 20
+    assert stats["entries"] == 100
+    assert 200_000 < stats["live_bytes"] <= stats["used_bytes"] < 300_000
     store.close()
 
 
 # The journal
 
 
-def left_by_a_kill(path, to):
+def copy_as_if_killed(path, to):
     """Copy the files of an open store, as a killed process would leave them."""
     shutil.copytree(path, to)
     return to
@@ -1029,12 +1029,12 @@ def test_small_appends_go_to_journal_and_survive_kill(path, tmp_path):
     assert store.stats()["journal_bytes"] == 2 * 4096
     assert store._environment.env.begin().stat(store._environment.logs)["entries"] == 0
 
-    other = LMDBStore(left_by_a_kill(path, tmp_path / "killed"))
+    other = LMDBStore(copy_as_if_killed(path, tmp_path / "killed"))
     assert (other.first_index(), other.last_index(), other.get_commit_index()) == (1, 15, 7)
     assert other.configuration_indexes() == (1,)
     assert other.get_logs(2, 15, 1 << 20) == entries(2, 15)
     other.store_logs(entries(16, 16))
-    again = LMDBStore(left_by_a_kill(tmp_path / "killed", tmp_path / "killed again"))
+    again = LMDBStore(copy_as_if_killed(tmp_path / "killed", tmp_path / "killed again"))
     assert again.get_logs(2, 16, 1 << 20) == entries(2, 16)
     again.close()
     other.close()
@@ -1051,7 +1051,7 @@ def test_full_journal_is_moved_to_database_with_overflowing_batch(path, tmp_path
     store.store_logs(entries(index + 1, index + 1))
     assert store.stats()["journal_bytes"] == 4096
 
-    other = LMDBStore(left_by_a_kill(path, tmp_path / "killed"))
+    other = LMDBStore(copy_as_if_killed(path, tmp_path / "killed"))
     assert other.get_logs(1, index + 1, 1 << 20) == entries(1, index + 1)
     other.close()
     store.close()
@@ -1095,7 +1095,7 @@ def test_any_change_to_log_with_journal_tail_survives_kill(path, tmp_path, cut):
 
     cut(store)
 
-    for expected in (store, LMDBStore(left_by_a_kill(path, tmp_path / "killed"))):
+    for expected in (store, LMDBStore(copy_as_if_killed(path, tmp_path / "killed"))):
         assert everything(expected) == everything(store)
     expected.store_logs(entries(50, 50))
     assert expected.get_log(50) == entries(50, 50)[0]
@@ -1117,12 +1117,12 @@ def test_batches_with_gaps_and_arbitrary_first_index_survive_kill(path, tmp_path
     gaps = [*entries(7, 8), *entries(11, 12)]
     store = LMDBStore(path)
     store.store_logs(gaps)
-    other = LMDBStore(left_by_a_kill(path, tmp_path / "with gaps"))
+    other = LMDBStore(copy_as_if_killed(path, tmp_path / "with gaps"))
     assert everything(other) == everything(store) == (7, 12, (), gaps)
     other.close()
     store.delete_range(7, 12)
     store.store_logs(entries(30, 31))
-    other = LMDBStore(left_by_a_kill(path, tmp_path / "anywhere"))
+    other = LMDBStore(copy_as_if_killed(path, tmp_path / "anywhere"))
     assert everything(other) == everything(store) == (30, 31, (), entries(30, 31))
     other.close()
     store.close()
@@ -1307,12 +1307,12 @@ def test_tail_stays_in_journal_if_database_is_full(path, monkeypatch):
         (lambda path: os.truncate(path / "pyraft.journal", 8192), "8192 bytes"),
         (lambda path: flip_a_bit(path / "pyraft.journal", b"entry 2 "), "neither to record 0 nor"),
     ],
-    ids=["missing", "cut off", "flipped"],
+    ids=["missing", "truncated", "flipped"],
 )
 def test_corrupt_journal_is_rejected(path, tmp_path, damage, finding):
     store = LMDBStore(path)
     store.store_logs(entries(1, 3))
-    killed = left_by_a_kill(path, tmp_path / "killed")
+    killed = copy_as_if_killed(path, tmp_path / "killed")
     store.close()
     damage(killed)
     for _ in range(2):
@@ -1328,7 +1328,7 @@ def test_database_older_than_its_journal_is_rejected(path, tmp_path):
     shutil.copy(path / "data.mdb", tmp_path / "older")
     store.delete_range(3, 3)  # moves the tail into the database
     store.store_logs(entries(3, 3, term=2))
-    killed = left_by_a_kill(path, tmp_path / "killed")
+    killed = copy_as_if_killed(path, tmp_path / "killed")
     store.close()
     shutil.copy(tmp_path / "older", killed / "data.mdb")
 
@@ -1372,7 +1372,7 @@ def test_files_of_another_server_are_rejected(tmp_path):
 def test_journal_not_contiguous_with_database_is_rejected(path, tmp_path):
     store = LMDBStore(path)
     store.store_logs(entries(1, 3))
-    killed = left_by_a_kill(path, tmp_path / "killed")
+    killed = copy_as_if_killed(path, tmp_path / "killed")
     store.close()
     env = lmdb.open(str(killed), max_dbs=2)
     with env.begin(write=True) as txn:

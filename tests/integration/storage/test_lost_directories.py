@@ -11,7 +11,7 @@ from tests.support.clusters import Recorder, eventually
 PATIENCE = 60
 
 
-class Nothing(FSM):
+class Stateless(FSM):
     def apply(self, log):
         return None
 
@@ -42,7 +42,7 @@ def open_servers(home, *ids):
         id: Raft.open(
             home / id,
             id=id,
-            fsm=Nothing(),
+            fsm=Stateless(),
             transport=InmemTransport(network, id),
             bootstrap=members,
             config=Config(heartbeat_timeout=2, election_timeout=2),
@@ -103,6 +103,6 @@ def test_deleted_snapshots_are_replaced_by_new_snapshot(tmp_path):
             assert len(fsm.applied) == expected
             if commands:
                 server.snapshot().result(PATIENCE)
-                eventually(lambda server=server: server.status().first_index != 1, "the log was cut")
+                eventually(lambda server=server: server.status().first_index != 1, "the log is compacted")
                 delete(tmp_path / "n1" / "snapshots")
-                eventually(lambda: list(tmp_path.glob("n1/snapshots/*/meta.json")), "there is a new one")
+                eventually(lambda: list(tmp_path.glob("n1/snapshots/*/meta.json")), "a new snapshot is taken")
