@@ -20,7 +20,7 @@ FILES = ("cert.pem", "key.pem", "ca.pem")
 
 
 @pytest.fixture
-def homes(tmp_path, monkeypatch):
+def cert_dirs(tmp_path, monkeypatch):
     """Certificates from two CAs, and a function that copies either set into ``live``."""
     monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.1)
     monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.1)
@@ -37,8 +37,8 @@ def homes(tmp_path, monkeypatch):
     return tmp_path, put
 
 
-def test_client_reloads_rotated_certificate_files(homes):
-    home, put = homes
+def test_client_reloads_rotated_certificate_files(cert_dirs):
+    home, put = cert_dirs
     tls = Tls.from_files(*(home / "live" / file for file in FILES))
     with (
         running(home, 1, tls=tls) as (server,),
@@ -47,38 +47,38 @@ def test_client_reloads_rotated_certificate_files(homes):
         assert client.add("count").result() == 1
         put("second")
         with Client(server.clients, tls=Tls.from_files(*(home / "second" / file for file in FILES))) as other:
-            eventually(lambda: other.get("count").exception() is None, "the server has the new ones")
+            eventually(lambda: other.get("count").exception() is None, "the server uses the new certificates")
         client._core.conversation._wire.interrupt()
         client._core.conversation._wire._drop()  # force a reconnect, as a server restart would
         assert client.add("count").result() == 2
         assert client.get("count").result().value == b"2"
 
 
-def test_command_with_rejected_certificate_is_not_applied(homes, capsys):
-    home, _ = homes
+def test_command_with_rejected_certificate_is_not_applied(cert_dirs, capsys):
+    home, _ = cert_dirs
     tls, other = (Tls.from_files(*(home / name / file for file in FILES)) for name in ("first", "second"))
     with running(home, 1, tls=tls) as (server,):
         arguments = ["--servers", server.clients, "--ca", str(home / "first" / "ca.pem"), "--timeout", "0.5"]
-        strange = [
+        foreign = [
             "--certificate",
             str(home / "second" / "cert.pem"),
             "--key",
             str(home / "second" / "key.pem"),
         ]
         for command in (["put", "x", "1"], ["get", "x"]):
-            for own in ([], strange):
+            for own in ([], foreign):
                 assert main([*command, *arguments, *own]) == 3
                 assert "may require a different client certificate" in capsys.readouterr().err
-        strange_tls = Tls(other.certificate, other.private_key, tls.ca)
+        foreign_tls = Tls(other.certificate, other.private_key, tls.ca)
         with (
-            Client(server.clients, tls=strange_tls, timeout=0.5) as client,
+            Client(server.clients, tls=foreign_tls, timeout=0.5) as client,
             pytest.raises(NotAppliedError, match="may require a different client certificate"),
         ):
             client.put("x", b"1").result()
 
 
-def test_cli_reads_certificates_in_windows_encodings(homes):
-    home, _ = homes
+def test_cli_reads_certificates_in_windows_encodings(cert_dirs):
+    home, _ = cert_dirs
     for encoding in ("utf-8-sig", "utf-16"):
         for file in FILES:
             text = (home / "first" / file).read_text().replace("\n", "\r\n")
@@ -93,24 +93,24 @@ def command_context(home, **other):
     return tls_contexts(make_parser().parse_args(["status", *arguments]))()
 
 
-def test_cli_error_names_the_unusable_certificate_file(homes):
-    home, _ = homes
+def test_cli_error_names_the_unusable_certificate_file(cert_dirs):
+    home, _ = cert_dirs
     first, second = home / "first", home / "second"
     (home / "note").write_text("not PEM")
-    for other, said in (
+    for other, message in (
         ({"ca": home / "none"}, "failed to read --ca '.*none': No such file"),
         ({"certificate": home / "note"}, "--certificate '.*note' is not a PEM file"),
         ({"ca": first / "key.pem"}, "--ca '.*key.pem' contains no certificate"),
         ({"key": None}, "no private key in '.*cert.pem'; specify the key file with --key"),
         ({"key": second / "key.pem"}, "do not match"),
     ):
-        with pytest.raises(End, match=said):
+        with pytest.raises(End, match=message):
             command_context(first, **other)
 
 
-def test_long_running_cli_command_reloads_certificates(homes, monkeypatch):
+def test_long_running_cli_command_reloads_certificates(cert_dirs, monkeypatch):
     monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.0)
-    home, put = homes
+    home, put = cert_dirs
     live = home / "live"
     files = ["--ca", live / "ca.pem", "--certificate", live / "cert.pem", "--key", live / "key.pem"]
     context = tls_contexts(make_parser().parse_args(["watch", *map(str, files)]))

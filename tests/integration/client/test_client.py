@@ -50,7 +50,7 @@ ODD_KEYS = [
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
     with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 
@@ -72,9 +72,9 @@ def test_put_get_and_delete_a_key(store):
 
 def test_failed_compare_and_set_reports_the_current_revision(store):
     revision = store.put("e", b"1", expect=0).result()
-    with pytest.raises(ConflictError) as refused:
+    with pytest.raises(ConflictError) as raised:
         store.put("e", b"2", expect=0).result()
-    assert refused.value.found == {"e": revision}
+    assert raised.value.found == {"e": revision}
     assert store.put("e", b"2", expect=revision).result() > revision
     with pytest.raises(ConflictError):
         store.write({"e1": b"1"}, deletes=["e"], expect={"e": 0}).result()
@@ -204,7 +204,7 @@ def test_ephemeral_key_is_deleted_when_its_client_closes(servers, store):
 def test_key_expires_after_its_ttl(store):
     store.put("long", b"1", ttl=300 * 86_400).result()
     store.put("short", b"1", ttl=0.2).result()
-    eventually(lambda: store.get("short").result() is None, "the key goes")
+    eventually(lambda: store.get("short").result() is None, "the key expires")
     assert store.get("long").result()
 
 
@@ -409,7 +409,7 @@ def test_garbage_collected_client_closes_its_session(servers, use):
     use(client)
     del client
     gc.collect()
-    eventually(lambda: core.is_closed and not core.conversation.session, "its session is ended")
+    eventually(lambda: core.is_closed and not core.conversation.session, "the session is closed")
 
 
 def test_locks_and_watches_keep_an_unreferenced_client_alive(servers):
@@ -427,7 +427,7 @@ def test_locks_and_watches_keep_an_unreferenced_client_alive(servers):
     waiting.result().release().result()
     del lock, watch, hold, waiting
     gc.collect()
-    eventually(lambda: all(core.is_closed for core in cores), "they are not needed any more")
+    eventually(lambda: all(core.is_closed for core in cores), "the clients are closed")
 
 
 def test_client_closes_when_garbage_collected_or_closed_in_a_callback(servers):
@@ -436,7 +436,7 @@ def test_client_closes_when_garbage_collected_or_closed_in_a_callback(servers):
     forgotten.put("forgotten", b"1").result()
     del forgotten
     gc.collect()
-    eventually(lambda: core.is_closed and not core.conversation.session, "its session is ended")
+    eventually(lambda: core.is_closed and not core.conversation.session, "the session is closed")
 
     client, closed = Client(servers[0].clients, timeout=PATIENCE), []
 
@@ -446,6 +446,6 @@ def test_client_closes_when_garbage_collected_or_closed_in_a_callback(servers):
         closed.append(future)
 
     client.put("callback", b"1").add_done_callback(close)
-    eventually(lambda: closed, "it returns")
+    eventually(lambda: closed, "close() returns")
     with Client(servers[0].clients) as other:
         assert other.get("forgotten").result().value == b"2"

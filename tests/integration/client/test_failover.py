@@ -31,8 +31,8 @@ EVENT = {
 def test_silent_watch_fails_over_to_another_member(monkeypatch):
     monkeypatch.setattr(events, "_SILENCE", 0.3)
     silent = Mock(lambda *request: None)
-    speaking = Mock(lambda *request: (200, b"id: 7\ndata: " + json.dumps(EVENT).encode() + b"\n"))
-    with silent.running() as one, speaking.running() as two, Client([one, two], follow=False) as client:
+    responsive = Mock(lambda *request: (200, b"id: 7\ndata: " + json.dumps(EVENT).encode() + b"\n"))
+    with silent.running() as one, responsive.running() as two, Client([one, two], follow=False) as client:
         for _ in range(4):  # the client starts at a random server
             with client.watch() as watch:
                 assert [*next(watch).puts] == ["x"]
@@ -40,9 +40,9 @@ def test_silent_watch_fails_over_to_another_member(monkeypatch):
 
 @pytest.mark.parametrize("follow", [True, False])
 def test_client_contacts_members_behind_load_balancer_only_with_follow(follow):
-    def refuse_after_one(method, path, body):
+    def reject_after_first(method, path, body):
         if path == "/v1/members":
-            return 200, json.dumps({"members": [{"clients": inner_place}]}).encode()
+            return 200, json.dumps({"members": [{"clients": inner_address}]}).encode()
         if body and len(commands_sent(outer)) > 1 and not is_back.is_set():
             return 503, b"{}"
         return answer(method, path, body)
@@ -50,17 +50,17 @@ def test_client_contacts_members_behind_load_balancer_only_with_follow(follow):
     def answer(method, path, body):
         return (200, pack([1, 5, [pack([0, 7])]])) if body else opened(method, path, body)
 
-    outer, inner, is_back = Mock(refuse_after_one), Mock(answer), threading.Event()
+    outer, inner, is_back = Mock(reject_after_first), Mock(answer), threading.Event()
     with (
-        outer.running() as place,
-        inner.running() as inner_place,
-        Client(place, follow=follow, timeout=PATIENCE) as client,
+        outer.running() as address,
+        inner.running() as inner_address,
+        Client(address, follow=follow, timeout=PATIENCE) as client,
     ):
         client.put("x", b"1").result()
         if follow:
-            eventually(lambda: len(client._core.servers.all) == 2, "it knows the other member")
+            eventually(lambda: len(client._core.servers.all) == 2, "the client knows the other member")
         second = client.put("x", b"2")
-        eventually(lambda: len(commands_sent(outer)) > 5 or second.done(), "it has tried")
+        eventually(lambda: len(commands_sent(outer)) > 5 or second.done(), "the client has retried")
         is_back.set()
         second.result()
         assert bool(inner.heard) == follow

@@ -64,9 +64,9 @@ class Mock:
 
             def do_POST(self):
                 body = self.rfile.read(int(self.headers.get("content-length", 0)))
-                order = unpack(body) if body else None
-                has_commands = order is not None and order[3]  # a request without commands is a keepalive
-                request = self.command, self.path.partition("?")[0], order if has_commands else None
+                batch = unpack(body) if body else None
+                has_commands = batch is not None and batch[3]  # a request without commands is a keepalive
+                request = self.command, self.path.partition("?")[0], batch if has_commands else None
                 if self.command != "GET":
                     mock.heard.append(request)
                 status, answer = mock.answer(*request) or (0, b"")
@@ -106,10 +106,10 @@ def test_timed_out_command_has_unknown_outcome_and_is_not_resent():
         return 200, pack([1, 5, [pack([0, 7])] * len(body[3])])
 
     mock = Mock(answer)
-    with mock.running() as place, Client(place, timeout=0.3, follow=False) as client:
+    with mock.running() as address, Client(address, timeout=0.3, follow=False) as client:
         with pytest.raises(OutcomeUnknownError):
             client.put("first", b"1").result(PATIENCE)
-        eventually(lambda: len(commands_sent(mock)) > 1, "its number is used up")
+        eventually(lambda: len(commands_sent(mock)) > 1, "the sequence number is consumed")
         assert client.put("second", b"2").result(PATIENCE) == 7
     first, then, *_ = commands_sent(mock)
     assert first[:2] == then[:2] == [1, 1]
@@ -119,7 +119,7 @@ def test_timed_out_command_has_unknown_outcome_and_is_not_resent():
 
 def test_timed_out_acquire_is_reported_as_safe_to_retry():
     """The client releases a grant that arrives after the timeout."""
-    with Mock(opened).running() as place, Client(place, timeout=0.3, follow=False) as client:
+    with Mock(opened).running() as address, Client(address, timeout=0.3, follow=False) as client:
         for wait in (client.lock("x").acquire, client.queue("x").take, lambda: client.lock("x").acquire(9)):
             text = str(wait().exception(PATIENCE))
             while "nothing was changed" in text:  # the previous request is still in flight
@@ -138,30 +138,30 @@ def test_new_session_is_not_opened_until_the_previous_one_is_closed():
         return (200, pack([1, 5, [pack([0, 7])] * len(body[3])])) if deletes else None
 
     mock = Mock(answer)
-    with mock.running() as place, Client(place, timeout=0.3, follow=False) as client:
+    with mock.running() as address, Client(address, timeout=0.3, follow=False) as client:
         while not commands_sent(mock):
             client.apply(b"of a state machine of one's own").exception(PATIENCE)
         while client.put("next", b"").exception(PATIENCE) is not None:
             pass
     heard = [(method, path) for method, path, _ in mock.heard]
-    ended = [place for place, (method, _) in enumerate(heard) if method == "DELETE"][2]
+    ended = [address for address, (method, _) in enumerate(heard) if method == "DELETE"][2]
     assert ("POST", "/v1/sessions") not in heard[1:ended]
 
 
 @pytest.mark.parametrize(
-    "told",
+    "response",
     [
         (503, b"upstream connect error or reset before headers"),
         (503, b'{"status": 503, "error": "Service Unavailable"}'),
         (524, b"<html>a timeout occurred</html>"),
     ],
 )
-def test_proxy_error_response_means_unknown_outcome(told):
+def test_proxy_error_response_means_unknown_outcome(response):
     def answer(method, path, body):
-        return told if body else opened(method, path, body)
+        return response if body else opened(method, path, body)
 
     mock = Mock(answer)
-    with mock.running() as place, Client(place, timeout=0.3, follow=False) as client:
+    with mock.running() as address, Client(address, timeout=0.3, follow=False) as client:
         while not commands_sent(mock):
             error = client.put("first", b"1").exception(PATIENCE)
         assert isinstance(error, OutcomeUnknownError)
@@ -181,8 +181,8 @@ def test_rejected_command_is_reported_as_not_applied():
         return (503, b'{"error": "busy"}') if body else opened(method, path, body)
 
     with (
-        Mock(answer).running() as place,
-        Client(place, timeout=0.3) as client,
+        Mock(answer).running() as address,
+        Client(address, timeout=0.3) as client,
     ):
         # A command that is in flight when its timeout expires has an unknown outcome, so try several times.
         errors = (client.put("x", b"1").exception(PATIENCE) for _ in range(20))
@@ -198,7 +198,11 @@ def test_non_retryable_status_fails_immediately(status, error):
     def answer(method, path, body):
         return (status, b"{}") if status == 507 or body else opened(method, path, body)
 
-    with Mock(answer).running() as place, Client(place, timeout=PATIENCE * 2) as client, pytest.raises(error):
+    with (
+        Mock(answer).running() as address,
+        Client(address, timeout=PATIENCE * 2) as client,
+        pytest.raises(error),
+    ):
         client.put("x", b"1").result(PATIENCE)
 
 
@@ -211,7 +215,7 @@ def test_rejected_command_does_not_fail_the_rest_of_its_batch():
             return 400, b'{"error": "it is bad", "number": %d}' % bad[0]
         return 200, pack([1, 5, [pack([0, body[1] + number]) for number in range(len(body[3]))]])
 
-    with Mock(answer).running() as place, Client(place, timeout=PATIENCE) as client:
+    with Mock(answer).running() as address, Client(address, timeout=PATIENCE) as client:
         futures = [client.put(key, b"") for key in ("good", "bad", "fine")]
         assert futures[0].result() == 1
         with pytest.raises(ConfigError, match="it is bad"):
@@ -228,14 +232,14 @@ def test_client_opens_a_new_session_after_the_previous_one_ends():
         return 200, pack([1, 5, [pack([0, 7])] * len(body[3])])
 
     mock = Mock(answer)
-    with mock.running() as place, Client(place, timeout=PATIENCE) as client:
+    with mock.running() as address, Client(address, timeout=PATIENCE) as client:
         with pytest.raises(SessionEndedError, match="a Client opens automatically"):
             client.put("x", b"1").result()
         assert client.put("y", b"1").result() == 7
 
 
 def test_calls_time_out_when_responses_are_not_in_pyraft_format():
-    with Mock(lambda *request: (200, b"<html>")).running() as place, Client(place, timeout=0.3) as client:
+    with Mock(lambda *request: (200, b"<html>")).running() as address, Client(address, timeout=0.3) as client:
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises((NotAppliedError, TimeoutError), match=r"not in pyraft's format|not applied"):
                 future.result(PATIENCE)

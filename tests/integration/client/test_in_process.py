@@ -100,7 +100,7 @@ def test_custom_state_machine_does_not_receive_store_commands(tmp_path):
 
 def test_reads_writes_watches_and_locks_work_without_a_socket(tmp_path):
     with running(tmp_path, size=3) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         follower = next(server for server in servers if server.raft.leader_id != server.raft.status().id)
         with follower.client() as one, servers[0].client() as two:
             assert one.add("n", 2).result() == 2
@@ -112,7 +112,7 @@ def test_reads_writes_watches_and_locks_work_without_a_socket(tmp_path):
                 assert next(watch).puts["n"].value == b"3"
             with one.lock("x"):
                 waiting = two.lock("x").acquire()
-                eventually(lambda: servers[0].fsm.fsm.waiting("x"), "it waits")
+                eventually(lambda: servers[0].fsm.fsm.waiting("x"), "the request is in the wait queue")
             waiting.result(10).release().result()
 
 
@@ -133,7 +133,7 @@ def test_in_process_client_leaks_no_file_descriptors(tmp_path, use):
         return len(os.listdir("/dev/fd"))
 
     with running(tmp_path, size=1) as (server,):
-        eventually(lambda: server.raft.leader_id, "it leads")
+        eventually(lambda: server.raft.leader_id, "the server is the leader")
         gc.disable()
         try:
             before = count()
@@ -141,7 +141,7 @@ def test_in_process_client_leaks_no_file_descriptors(tmp_path, use):
                 with server.client() as client:
                     use(client)
             # The server itself may still open a few files after it has become the leader.
-            eventually(lambda: count() < before + 15, "their files are closed")
+            eventually(lambda: count() < before + 15, "the clients' files are closed")
         finally:
             gc.enable()
 
@@ -157,9 +157,9 @@ def test_in_process_client_accepts_client_settings(tmp_path):
 
 def test_in_process_call_times_out_without_a_leader(tmp_path):
     own, absent = (f"127.0.0.1:{port}" for port in free_ports(2))
-    place = {"address": own, "clients": "127.0.0.1:0", "bootstrap": {"n1": own, "n2": absent}}
+    options = {"address": own, "clients": "127.0.0.1:0", "bootstrap": {"n1": own, "n2": absent}}
     with (
-        Server(tmp_path, id="n1", **place) as server,
+        Server(tmp_path, id="n1", **options) as server,
         server.client(timeout=0.2) as client,
         pytest.raises(NotAppliedError),
     ):

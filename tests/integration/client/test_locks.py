@@ -29,7 +29,7 @@ from tests.support.threads import in_thread
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
     with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 
@@ -70,7 +70,7 @@ def test_released_lock_is_granted_to_the_next_waiter(servers, clients):
     assert first.lost.done()
     assert not second.lost.done()
     second.release().result()
-    eventually(lambda: is_idle(servers, "a"), "it is free")
+    eventually(lambda: is_idle(servers, "a"), "no holder or waiter remains")
 
 
 def test_release_succeeds_at_the_pending_command_limit(clients, monkeypatch):
@@ -78,15 +78,15 @@ def test_release_succeeds_at_the_pending_command_limit(clients, monkeypatch):
     monkeypatch.setattr("pyraft.client.outbox._MOST_WAITING", 3)
     one, two = clients
     hold = one.lock("full").acquire().result()
-    wire, may_go_on = one._core.conversation._wire, threading.Event()
+    wire, proceed = one._core.conversation._wire, threading.Event()
     ask_server = wire.ask
-    monkeypatch.setattr(wire, "ask", lambda *question: may_go_on.wait(PATIENCE) and ask_server(*question))
+    monkeypatch.setattr(wire, "ask", lambda *request: proceed.wait(PATIENCE) and ask_server(*request))
     futures = []
     with pytest.raises(NotAppliedError, match="already has 3 pending commands"):
         while True:
             futures.append(one.add("full"))
     released = hold.release()
-    may_go_on.set()
+    proceed.set()
     released.result()
     assert futures[-1].result() == len(futures)
     two.lock("full").acquire(timeout=PATIENCE).result().release().result()
@@ -97,24 +97,24 @@ def test_with_block_never_runs_without_the_lock(clients):
     with one.lock("b"):
         for timeout in (0, 0.05):
             with pytest.raises(LockTimeoutError), two.lock("b", timeout=timeout):
-                pytest.fail("it was entered")
+                pytest.fail("the with block was entered")
 
 
 def test_threads_that_share_a_lock_exclude_each_other(servers, clients):
     lock = clients[0].lock("threads")
-    inside, most = [], []
+    inside, counts = [], []
 
     def work():
         for _ in range(5):
             with lock:
                 inside.append(1)
-                most.append(len(inside))
+                counts.append(len(inside))
                 inside.pop()
 
     for joined in [in_thread(work) for _ in range(4)]:
         assert joined() is None
-    assert most == [1] * 20
-    eventually(lambda: is_idle(servers, "threads"), "it is free")
+    assert counts == [1] * 20
+    eventually(lambda: is_idle(servers, "threads"), "no holder or waiter remains")
 
 
 def test_a_semaphore_has_slots_and_a_hold_can_be_released_on_another_thread(servers, clients):
@@ -127,7 +127,7 @@ def test_a_semaphore_has_slots_and_a_hold_can_be_released_on_another_thread(serv
     assert in_thread(lambda: holds[0].release().result())() is None
     third.result(PATIENCE).release().result()
     holds[1].release().result()
-    eventually(lambda: is_idle(servers, "slots"), "it is free")
+    eventually(lambda: is_idle(servers, "slots"), "no holder or waiter remains")
 
 
 def test_holder_and_waiter_are_notified_when_their_session_ends(servers, clients):
@@ -135,7 +135,7 @@ def test_holder_and_waiter_are_notified_when_their_session_ends(servers, clients
     lock = one.lock("ended")
     with pytest.raises(LockLostError), lock as hold:
         waiting = one.lock("ended").acquire()
-        eventually(lambda: servers[0].fsm.fsm.waiting("ended"), "it stands in line")
+        eventually(lambda: servers[0].fsm.fsm.waiting("ended"), "the request is in the wait queue")
         end_session(servers, one)
         hold.lost.result(PATIENCE)
         with pytest.raises(LockLostError):
@@ -170,9 +170,9 @@ def test_holder_detects_loss_before_another_client_acquires_the_lock(servers, cl
         hold.when_lost(lambda: lost_at.append(time.monotonic()))
         waiting = clients[1].lock("silent").acquire()
         waiting.add_done_callback(lambda done: taken_at.append(time.monotonic()))
-        one._core.conversation._wire.ask = never  # drop every request
+        one._core.conversation._wire.ask = drop_request  # drop every request
         second = waiting.result(PATIENCE)
-        eventually(lambda: taken_at, "the time is noted")
+        eventually(lambda: taken_at, "the time is recorded")
         assert lost_at[0] < taken_at[0]
         assert hold.lost.done()
         assert hold.token < second.token
@@ -194,9 +194,9 @@ def test_lock_is_lost_when_an_earlier_backup_is_restored(tmp_path):
         hold.lost.result(PATIENCE)
 
 
-def never(place, question, seconds):
+def drop_request(place, request, seconds):
     threading.Event().wait(seconds)
-    raise TransportError("nothing came")
+    raise TransportError("timed out")
 
 
 def test_async_with_block_is_canceled_when_the_lock_is_lost(servers, clients):
@@ -211,7 +211,7 @@ def test_async_with_block_is_canceled_when_the_lock_is_lost(servers, clients):
         async with one.lock("election"):
             await asyncio.sleep(0)
         with pytest.raises(WouldDeadlockError, match="async with"), one.lock("election"):
-            pytest.fail("it was entered")
+            pytest.fail("the with block was entered")
         return asyncio.current_task().cancelling()
 
     assert asyncio.run(main()) == 0
@@ -228,10 +228,10 @@ def test_canceled_acquire_leaves_the_wait_queue(servers, clients):
         for seconds in (0, 0.001, 0.01, 0.1):
             with pytest.raises(TimeoutError):
                 asyncio.run(give_up(seconds))
-        eventually(lambda: not servers[0].fsm.fsm.waiting("given up"), "nobody stands in line")
+        eventually(lambda: not servers[0].fsm.fsm.waiting("given up"), "the wait queue is empty")
     two.lock("given up").acquire()  # the future is discarded
     gc.collect()
-    eventually(lambda: is_idle(servers, "given up"), "nobody has it")
+    eventually(lambda: is_idle(servers, "given up"), "the lock is free")
 
 
 def test_abandoned_grant_is_released_without_the_garbage_collector(servers, clients):
@@ -246,8 +246,11 @@ def test_abandoned_grant_is_released_without_the_garbage_collector(servers, clie
                     with pytest.raises(TimeoutError):
                         call(timeout).result(0.01)
             store = servers[0].fsm.fsm
-            eventually(lambda: store.waiting("untaken") == store.waiting("untaken lock") == 2, "they wait")
-        eventually(lambda: is_idle(servers, "untaken lock"), "nobody has it")
+            eventually(
+                lambda: store.waiting("untaken") == store.waiting("untaken lock") == 2,
+                "the requests are in the wait queues",
+            )
+        eventually(lambda: is_idle(servers, "untaken lock"), "the lock is free")
         jobs.put(b"item").result()
         job = jobs.take(PATIENCE).result()
         assert job is not None and job.attempt == 3
@@ -260,7 +263,7 @@ def test_abandoned_grant_is_released_without_the_garbage_collector(servers, clie
 def test_any_string_is_a_valid_lock_name(servers, clients, name):
     with clients[0].lock(name), pytest.raises(LockTimeoutError), clients[1].lock(name, timeout=0):
         pass
-    eventually(lambda: is_idle(servers, name), "it is free")
+    eventually(lambda: is_idle(servers, name), "no holder or waiter remains")
 
 
 @pytest.mark.parametrize(
@@ -297,7 +300,7 @@ def test_each_job_is_processed_once(servers, clients):
     for joined in [in_thread(lambda client=client: work(client)) for client in clients]:
         assert joined() is None
     assert sorted(done) == [*range(10)]
-    eventually(lambda: is_idle(servers, "jobs"), "it is free")
+    eventually(lambda: is_idle(servers, "jobs"), "no holder or waiter remains")
 
 
 def test_ack_and_release_complete_when_the_client_closes_immediately(servers):
@@ -354,4 +357,4 @@ def test_queue_delivers_items_near_the_command_size_limit(servers, clients):
         job.give_back().result()
     with clients[1].queue("large").take().result() as job:
         assert job.item == item
-    eventually(lambda: is_idle(servers, "large"), "it is done")
+    eventually(lambda: is_idle(servers, "large"), "the job is acknowledged")

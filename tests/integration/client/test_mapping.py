@@ -30,9 +30,9 @@ def test_mapping_behaves_like_a_dict_shared_between_clients(clients):
     assert len(theirs) == 0
     ours["colour"] = {"name": "red", "é": [1, 2.5, None]}
     assert ours["colour"]["é"] == [1, 2.5, None]
-    eventually(lambda: "colour" in theirs, "the others see it")
+    eventually(lambda: "colour" in theirs, "the other client sees the change")
     theirs.update(colour="blue", size=7)
-    eventually(lambda: ours.get("colour") == "blue", "we see theirs")
+    eventually(lambda: ours.get("colour") == "blue", "the first client sees the change")
     assert dict(ours) == {"colour": "blue", "size": 7}
     assert ours.setdefault("size", 8) == 7
     assert ours.setdefault("new", 8) == ours["new"] == 8
@@ -68,7 +68,7 @@ def test_key_deleted_by_another_client_right_after_a_write_stays_deleted(clients
 
         def result(self):
             clients[1].write({"late/next": b"1"}, ["late/key"]).result()
-            eventually(lambda: "next" in table, "the copy has heard of it")
+            eventually(lambda: "next" in table, "the local copy is updated")
             return self.revision
 
     assert len(table) == 0
@@ -84,20 +84,23 @@ def test_mapping_follows_a_restore_of_an_older_backup(server, clients):
     server.raft.backup(backup).result(PATIENCE)
     ours.update(colour="blue", later=1)
     del ours["gone"]
-    eventually(lambda: dict(theirs) == {"colour": "blue", "later": 1}, "the others see it")
+    eventually(lambda: dict(theirs) == {"colour": "blue", "later": 1}, "the other client sees the change")
 
     backup.seek(0)
     server.raft.restore(backup).result(PATIENCE)
     with Client(server.clients) as client:  # the restore ended the other clients' sessions
         client.put("restored/new", b"2").result()
     for table in (ours, theirs):
-        eventually(lambda table=table: dict(table) == {"colour": "red", "gone": 1, "new": 2}, "it follows")
+        eventually(
+            lambda table=table: dict(table) == {"colour": "red", "gone": 1, "new": 2},
+            "the mapping is up to date",
+        )
 
 
 def test_pop_returns_the_value_in_the_cluster_not_the_stale_copy(clients):
     ours, theirs = (client.mapping("popped/") for client in clients)
     ours.update(changed=1, taken=1)
-    eventually(lambda: len(theirs) == 2, "the others see it")
+    eventually(lambda: len(theirs) == 2, "the other client sees the change")
     theirs._copy.stop()  # the local copy is stale from now on
     assert ours.pop("taken") == 1
     ours["changed"] = 2

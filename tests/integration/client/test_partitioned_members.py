@@ -39,7 +39,7 @@ def test_watch_does_not_start_with_stale_state(tmp_path):
     with start("n1") as alone, Client(alone.clients, timeout=PATIENCE, follow=False) as client:
         watch = client.watch("settings/")
         changes = watch._feed.next()
-        eventually(lambda: alone._app.gateway.requests.watchers, "it is asked")
+        eventually(lambda: alone._app.gateway.requests.watchers, "the request is sent")
         answer = ask(alone, "POST", "/v1/read", pack([1, inf, 0, [["get", "x"]]]))
         assert (answer.status, answer.headers["pyraft-leader"]) == (200, None)  # a stale read is still served
         with start("n2"):
@@ -50,7 +50,7 @@ def test_watch_does_not_start_with_stale_state(tmp_path):
 def servers(tmp_path, monkeypatch):
     monkeypatch.setattr(watching, "_SIGN_SECONDS", 0.5)
     with running(tmp_path) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 
@@ -70,7 +70,10 @@ def test_watch_and_lock_waiter_fail_over_from_a_removed_member(servers, role):
     with client, Client([server.clients for server in servers], timeout=PATIENCE) as other:
         hold = other.lock("x").acquire().result()
         waiting = client.lock("x").acquire()
-        eventually(lambda: sum(one._app.gateway.requests.watchers for one in servers), "it listens")
+        eventually(
+            lambda: sum(one._app.gateway.requests.watchers for one in servers),
+            "the notification stream is open",
+        )
         watch = client.watch("x")
         assert next(watch).puts == {}
         remove()

@@ -47,7 +47,7 @@ def test_old_client_does_not_use_a_new_session_with_the_same_id(start, tmp_path)
         while ask(server, "GET", "/v1/keys").json["index"] < session - 1:
             ask(server, "POST", "/v1/keys/count")
         new.put("first", b"new").result()
-        assert new._core.conversation.session == session, "both clients have sessions of one id"
+        assert new._core.conversation.session == session, "both sessions must have the same id"
 
         with pytest.raises(SessionEndedError):
             old.put("second", b"old").result()
@@ -71,7 +71,7 @@ def test_closing_an_old_client_does_not_release_a_new_clients_lock(start, tmp_pa
         while ask(server, "GET", "/v1/keys").json["index"] < session - 1:
             ask(server, "POST", "/v1/keys/count")
         with new.lock("report") as hold:
-            assert new._core.conversation.session == session, "both clients have sessions of one id"
+            assert new._core.conversation.session == session, "both sessions must have the same id"
             old.close()
             assert [holder.token for holder in new.lock("report").holders().result()] == [hold.token]
 
@@ -99,7 +99,7 @@ def fill(server, name, count):
         ask(server, "PUT", f"/v1/keys/k/{name}/{number}", b"1")
 
 
-def begin_anew(start, tmp_path):
+def recreate_cluster(start, tmp_path):
     """Recreate the cluster and advance it past the old log indexes before any old client can reach it."""
     shutil.rmtree(tmp_path / "n1")
     with start(is_hidden=True) as server:
@@ -116,17 +116,17 @@ def follow_old_keys(start):
     return client, table
 
 
-def assert_follows_the_new(start, client, table):
+def assert_follows_new_cluster(start, client, table):
     with start() as server, client:
         ask(server, "PUT", "/v1/keys/k/last", b"1")
-        eventually(lambda: "last" in table, "it follows")
+        eventually(lambda: "last" in table, "the mapping is up to date")
         assert set(table) == {"last", *(f"new/{number}" for number in range(30))}
 
 
 def test_mapping_drops_the_keys_of_the_old_cluster(start, tmp_path):
     client, table = follow_old_keys(start)
-    begin_anew(start, tmp_path)
-    assert_follows_the_new(start, client, table)
+    recreate_cluster(start, tmp_path)
+    assert_follows_new_cluster(start, client, table)
 
 
 def test_mapping_drops_its_local_writes_and_deletes_from_the_old_cluster(start, tmp_path):
@@ -136,8 +136,8 @@ def test_mapping_drops_its_local_writes_and_deletes_from_the_old_cluster(start, 
     client, table = follow_old_keys(start)
     table._copy.put({"k/lost": b"1"}, 1000)
     table._copy.deleted("k/new/0", 1000)
-    begin_anew(start, tmp_path)
-    assert_follows_the_new(start, client, table)
+    recreate_cluster(start, tmp_path)
+    assert_follows_new_cluster(start, client, table)
 
 
 def test_watch_receives_a_full_snapshot_of_the_new_cluster(start, tmp_path):
@@ -147,7 +147,7 @@ def test_watch_receives_a_full_snapshot_of_the_new_cluster(start, tmp_path):
         watch = client.watch()
         assert len(next(watch).puts) == 10
         cursor = watch.cursor
-    begin_anew(start, tmp_path)
+    recreate_cluster(start, tmp_path)
     with start(), client:
         for changes in (next(watch), next(client.watch(after=cursor))):
             assert changes.is_whole

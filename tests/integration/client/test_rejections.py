@@ -30,9 +30,11 @@ def test_one_member_that_accepts_the_new_token_is_enough(tmp_path):
         "n3": rights_for("write", "new"),
     }
     with running(tmp_path, each=lambda id: {"rights": rights[id]}) as servers:
-        places = [server.clients for server in servers]
+        addresses = [server.clients for server in servers]
         with ExitStack() as stack:
-            clients = [stack.enter_context(Client(places, timeout=PATIENCE, token="new")) for _ in range(6)]
+            clients = [
+                stack.enter_context(Client(addresses, timeout=PATIENCE, token="new")) for _ in range(6)
+            ]
             # Each client starts at a random server.
             counts = [client.add("count") for client in clients for _ in range(20)]
             assert sorted(future.result() for future in counts) == [*range(1, 121)]
@@ -42,7 +44,7 @@ def test_one_member_that_accepts_the_new_token_is_enough(tmp_path):
                     assert next(watch).puts["count"].value == b"120"
                 with client.lock("x"):
                     pass
-        with Client(places, timeout=PATIENCE * 2, token="nobody's") as client:
+        with Client(addresses, timeout=PATIENCE * 2, token="nobody's") as client:
             for future in (client.put("x", b"1"), client.get("x")):
                 with pytest.raises(ConfigError, match="does not recognize the token"):
                     future.result(PATIENCE)
@@ -56,10 +58,10 @@ def answer_all(method, path, body):
 
 @pytest.mark.parametrize("status", CLOSED)
 def test_rejected_command_is_sent_once_to_a_member_that_accepts_it(status):
-    def refuse_commands(method, path, body):
+    def reject_commands(method, path, body):
         return (status, b"{}") if body else opened(method, path, body)
 
-    closed, open_ = Mock(refuse_commands), Mock(answer_all)
+    closed, open_ = Mock(reject_commands), Mock(answer_all)
     with closed.running() as one, open_.running() as two:
         for _ in range(4):  # the client starts at a random server
             with Client([one, two], follow=False, timeout=PATIENCE) as client:
@@ -73,28 +75,28 @@ def test_client_retries_a_rejection_behind_a_load_balancer(status):
         return (status, b"{}") if len(balancer.heard) in (1, 3) else answer_all(method, path, body)
 
     balancer = Mock(answer)
-    with balancer.running() as place, Client(place, follow=False, timeout=PATIENCE) as client:
+    with balancer.running() as address, Client(address, follow=False, timeout=PATIENCE) as client:
         assert client.put("x", b"1").result() == 7
 
 
 def test_timeout_error_includes_the_rejection_while_a_member_is_down():
-    nobody = f"127.0.0.1:{free_ports(1)[0]}"
-    refusing = Mock(lambda *request: (401, b'{"error": "a stranger"}'))
-    with refusing.running() as place, Client([place, nobody], timeout=0.5) as client:
+    unreachable = f"127.0.0.1:{free_ports(1)[0]}"
+    rejecting = Mock(lambda *request: (401, b'{"error": "unknown caller"}'))
+    with rejecting.running() as address, Client([address, unreachable], timeout=0.5) as client:
         for future, kind in ((client.put("x", b"1"), NotAppliedError), (client.get("x"), ReadTimeoutError)):
-            with pytest.raises(kind, match="a stranger"):
+            with pytest.raises(kind, match="unknown caller"):
                 future.result(PATIENCE)
 
 
 def test_rejection_becomes_final_if_the_other_members_stay_unreachable(monkeypatch):
     monkeypatch.setattr("pyraft.client.http.retry._HOPE_SECONDS", 0.2)
-    nobody = f"127.0.0.1:{free_ports(1)[0]}"
-    refusing = Mock(lambda *request: (401, b'{"error": "a stranger"}'))
-    with refusing.running() as place, Client([place, nobody], timeout=PATIENCE * 2) as client:
-        with client.watch() as watch, pytest.raises(ConfigError, match="a stranger"):
+    unreachable = f"127.0.0.1:{free_ports(1)[0]}"
+    rejecting = Mock(lambda *request: (401, b'{"error": "unknown caller"}'))
+    with rejecting.running() as address, Client([address, unreachable], timeout=PATIENCE * 2) as client:
+        with client.watch() as watch, pytest.raises(ConfigError, match="unknown caller"):
             next(watch)
         for future in (client.put("x", b"1"), client.get("x")):
-            with pytest.raises(ConfigError, match="a stranger"):
+            with pytest.raises(ConfigError, match="unknown caller"):
                 future.result(PATIENCE)
 
 
@@ -109,6 +111,6 @@ def test_rejected_release_is_retried_once_the_token_is_valid_again(tmp_path):
         with pytest.raises(ConfigError, match="does not recognize the token"):
             hold.release().result()
         rights._tokens = known
-        eventually(lambda: not server.fsm.fsm.holders("x"), "it is free")
+        eventually(lambda: not server.fsm.fsm.holders("x"), "no holder or waiter remains")
         assert server.fsm.open
         ann.close()

@@ -15,7 +15,7 @@ from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
 
-def replace(stack, root, old, number, programs):
+def replace(stack, root, old, number, clients):
     """Add a server at a new address, wait until ``clients`` know it, then remove and stop ``old``."""
     id = f"m{number}"
     server = Server(
@@ -27,10 +27,13 @@ def replace(stack, root, old, number, programs):
         config=config(1.0),
     )
     stack.enter_context(server)
-    eventually(lambda: server.raft.status().configuration.is_voter(id), "it votes")
+    eventually(lambda: server.raft.status().configuration.is_voter(id), "the server is a voter")
     host, port = server.clients.split(":")
-    for program in programs:
-        eventually(lambda program=program: (host, int(port)) in program._core.servers.all, "it is known")
+    for client in clients:
+        eventually(
+            lambda client=client: (host, int(port)) in client._core.servers.all,
+            "the client knows the new server",
+        )
     gateway = server._app.gateway
     gateway.change("remove", old.raft.status().id, timeout=PATIENCE).result(PATIENCE)
     old.stop()

@@ -38,49 +38,49 @@ from tests.support.threads import in_thread
 TTL = 10.0
 
 
-def lends(ticket, token):
+def grant_response(ticket, token):
     return 200, pack([1, ticket, [pack([0, [ticket, token, b"", 1]])]])
 
 
 def test_lock_expires_locally_before_the_ttl_counted_from_the_request():
-    heard_at = []
+    received_at = []
 
     def answer(method, path, body):
         if body:
-            heard_at.append(time.monotonic())
+            received_at.append(time.monotonic())
             time.sleep(0.3)
-            return lends(9, 9)
+            return grant_response(9, 9)
         return opened(method, path, body)
 
     with Mock(answer).running() as place, Client(place, ttl=TTL, follow=False) as client:
         hold = client.lock("x").acquire().result(PATIENCE)
         now = time.monotonic()
-        assert now + hold.left <= heard_at[0] + 0.95 * TTL
+        assert now + hold.left <= received_at[0] + 0.95 * TTL
 
 
 def test_notification_for_an_earlier_ticket_is_ignored():
     """A lagging member may still report a grant that has been released."""
-    told = []
+    sent = []
 
     def answer(method, path, body):
         if path.endswith("/news"):
-            told.append(9 if len(told) > 2 else 5)
-            loan = {"ticket": told[-1], "token": told[-1] + 1, "item": "", "attempt": 1}
+            sent.append(9 if len(sent) > 2 else 5)
+            loan = {"ticket": sent[-1], "token": sent[-1] + 1, "item": "", "attempt": 1}
             return 200, b"data: " + json.dumps({"loans": [loan]}).encode() + b"\n"
-        return lends(9, 0) if body else opened(method, path, body)
+        return grant_response(9, 0) if body else opened(method, path, body)
 
     with Mock(answer).running() as place, Client(place, ttl=TTL, follow=False) as client:
         assert client.lock("x").acquire().result(PATIENCE).token == 10
-    assert told[:4] == [5, 5, 5, 9]
+    assert sent[:4] == [5, 5, 5, 9]
 
 
 def test_grant_that_arrives_as_the_session_ends_is_lost():
     """Notifications arrive on their own thread, which can be paused between any two statements."""
-    mock = Mock(lambda method, path, body: lends(9, 0) if body else opened(method, path, body))
+    mock = Mock(lambda method, path, body: grant_response(9, 0) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
         loans, conversation = client._loans, client._core.conversation
         waiting = client.lock("x").acquire()
-        eventually(lambda: loans._line, "it stands in line")
+        eventually(lambda: loans._line, "the request is in the wait queue")
 
         class Lock:
             """A lock that, when released, ends the session and simulates the start of a new one."""
@@ -110,9 +110,11 @@ def test_waiter_gets_the_lock_although_its_notification_stream_hangs():
             asked.append(body[3][0])
             loans = [["x", 9, 10, b"", 1]] if len(asked) > 1 else []
             return 200, pack([1, 10, [pack([0, loans])]])
-        return lends(9, 0) if body and body[3][0] == take else opened(method, path, body) or signs_of_life
+        return (
+            grant_response(9, 0) if body and body[3][0] == take else opened(method, path, body) or keepalive
+        )
 
-    asked, take, signs_of_life = [], commands.take("x", 1), (200, pack([1, 9, []]))
+    asked, take, keepalive = [], commands.take("x", 1), (200, pack([1, 9, []]))
     with Mock(answer).running() as place, Client(place, ttl=1.0, follow=False) as client:
         assert client.lock("x").acquire().result(PATIENCE).token == 10
         assert asked[0][:2] == ["loans", 17]
@@ -126,7 +128,7 @@ def test_acquire_times_out_if_the_grant_arrives_too_late_to_be_trusted():
         if body:
             awake = runtime.through_sleep
             runtime.through_sleep = lambda: awake() + 2 * TTL
-            return lends(9, 9)
+            return grant_response(9, 9)
         return opened(method, path, body)
 
     with Mock(answer).running() as place, Client(place, ttl=TTL, timeout=1.0, follow=False) as client:
@@ -137,14 +139,14 @@ def test_acquire_times_out_if_the_grant_arrives_too_late_to_be_trusted():
 
 def test_lock_granted_while_the_caller_cancels_is_released():
     """The coroutine is canceled between two statements of the thread that delivers the grant."""
-    mock = Mock(lambda method, path, body: lends(9, 9) if body else opened(method, path, body))
+    mock = Mock(lambda method, path, body: grant_response(9, 9) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=10 * PATIENCE, follow=False) as client:
-        loans, is_coming, has_given_up = client._loans, threading.Event(), threading.Event()
+        loans, is_coming, is_canceled = client._loans, threading.Event(), threading.Event()
         set_alarm = loans._set_alarm
 
         def wait_and_set_alarm():
             is_coming.set()
-            has_given_up.wait(PATIENCE)
+            is_canceled.wait(PATIENCE)
             set_alarm()
 
         loans._set_alarm = wait_and_set_alarm
@@ -157,13 +159,13 @@ def test_lock_granted_while_the_caller_cancels_is_released():
             await asyncio.to_thread(is_coming.wait, PATIENCE)
             task.cancel()
             await asyncio.wait([task])
-            has_given_up.set()
+            is_canceled.set()
             return task.cancelled()
 
         gc.disable()
         try:
             assert asyncio.run(main())
-            eventually(lambda: len(commands_sent(mock)) > 1, "it is given back")
+            eventually(lambda: len(commands_sent(mock)) > 1, "the lock is released")
         finally:
             gc.enable()
         assert commands_sent(mock)[-1][3] == [commands.back("x", 9)]
@@ -179,7 +181,7 @@ def test_awaiting_a_canceled_take_again_raises(comes):
     def answer(method, path, body):
         if body:
             may_come.wait(PATIENCE)
-            return lends(9, 9)
+            return grant_response(9, 9)
         return opened(method, path, body)
 
     async def wait_for(taking):
@@ -191,7 +193,9 @@ def test_awaiting_a_canceled_take_again_raises(comes):
         await asyncio.sleep(0)
         if comes:
             may_come.set()
-            eventually(taking.done, "it comes")  # blocks the event loop, so the task cannot receive the job
+            eventually(
+                taking.done, "the job is granted"
+            )  # blocks the event loop, so the task cannot receive the job
         waiting.cancel()
         await asyncio.wait([waiting])
         assert waiting.cancelled()
@@ -205,7 +209,7 @@ def test_awaiting_a_canceled_take_again_raises(comes):
 
 def test_lock_loss_is_reported_soon_after_resuming_from_suspend():
     """Timers do not advance during suspend, and no server is reachable yet."""
-    wire = Deaf()
+    wire = IgnoresCloseTransport()
     with Client.over(lambda: wire, ClientRuntime(), ttl=10 * PATIENCE) as client:
         hold = client.lock("x").acquire().result(PATIENCE)
         awake = client._core.runtime.through_sleep
@@ -216,37 +220,41 @@ def test_lock_loss_is_reported_soon_after_resuming_from_suspend():
 def test_mapping_loads_although_the_first_server_is_frozen(monkeypatch):
     """The frozen server's kernel still accepts connections."""
     monkeypatch.setattr("pyraft.client.http.transport._BEGIN_SECONDS", 0.2)
-    told = b'data: {"index": 7, "whole": true, "puts": [], "deletes": [], "more": false}\n\n'
-    frozen, well = Mock(lambda *_: None), Mock(lambda *_: (200, told))
-    with frozen.running() as first, well.running() as second, Client([first, second], follow=False) as client:
+    sent = b'data: {"index": 7, "whole": true, "puts": [], "deletes": [], "more": false}\n\n'
+    frozen, healthy = Mock(lambda *_: None), Mock(lambda *_: (200, sent))
+    with (
+        frozen.running() as first,
+        healthy.running() as second,
+        Client([first, second], follow=False) as client,
+    ):
         client._core.servers._start = 0
         assert len(client.mapping("settings/")) == 0
 
 
 def test_mapping_raises_the_error_that_ended_its_watch():
     def answer(method, path, body):
-        told.append(path)
-        if len(told) > 1:
-            return 401, b'{"error": "nobody knows that token"}'
+        sent.append(path)
+        if len(sent) > 1:
+            return 401, b'{"error": "unknown token"}'
         return 200, b'data: {"index": 7, "whole": true, "puts": [], "deletes": [], "more": false}\n\n'
 
-    told = []
+    sent = []
     with Mock(answer).running() as place, Client(place, follow=False) as client:
         table = client.mapping("settings/")
         assert len(table) == 0
-        eventually(lambda: table._copy._is_ended, "it was refused for good")
-        with pytest.raises(NotAppliedError, match="nobody knows that token"):
+        eventually(lambda: table._copy._is_ended, "the watch has failed permanently")
+        with pytest.raises(NotAppliedError, match="unknown token"):
             len(table)
 
 
 def test_watch_continues_after_a_malformed_event():
-    told = []
+    sent = []
 
     def answer(method, path, body):
         if path != "/v1/watch":
             return opened(method, path, body)
-        told.append("red" if told else 5)
-        key = {"key": "colour", "revision": 7, "value": told[-1]}
+        sent.append("red" if sent else 5)
+        key = {"key": "colour", "revision": 7, "value": sent[-1]}
         data = {"index": 7, "whole": True, "puts": [key], "deletes": [], "more": False}
         return 200, f"data: {json.dumps(data)}\n\n".encode()
 
@@ -256,7 +264,7 @@ def test_watch_continues_after_a_malformed_event():
 
 def test_call_that_races_with_close_does_not_hang(monkeypatch):
     for call in (lambda client: client.watch()._feed.next(), lambda client: client.get("x")):
-        client = Client.over(Down, ClientRuntime(), timeout=PATIENCE * 2)
+        client = Client.over(RefusingTransport, ClientRuntime(), timeout=PATIENCE * 2)
         core, check = client._core, client._core.check
 
         def check_and_close(core=core, check=check):
@@ -273,7 +281,7 @@ def test_call_that_races_with_close_does_not_hang(monkeypatch):
 
 def test_first_command_submitted_after_shutdown_is_rejected():
     """The calling thread is paused after it has checked that the client is open."""
-    client = Client.over(Down, ClientRuntime(), timeout=0.5)
+    client = Client.over(RefusingTransport, ClientRuntime(), timeout=0.5)
     core, outbox = client._core, client._core.conversation._outbox
     put = outbox.put
 
@@ -288,17 +296,17 @@ def test_first_command_submitted_after_shutdown_is_rejected():
 
 def test_callback_runs_if_its_future_completes_after_shutdown():
     """This happens when a stopping server no longer waits for its in-process clients."""
-    client, called = Client.over(Down, ClientRuntime(), timeout=PATIENCE), []
+    client, called = Client.over(RefusingTransport, ClientRuntime(), timeout=PATIENCE), []
     future = client._core.promise("something")
     future.add_done_callback(called.append)
     client.leave(0)
     assert not called
     future.finish(None)
-    eventually(lambda: called == [future], "it is called")
+    eventually(lambda: called == [future], "the callback runs")
 
 
 def test_client_closes_while_other_threads_are_using_it():
-    client, switch = Client.over(Down, ClientRuntime()), sys.getswitchinterval()
+    client, switch = Client.over(RefusingTransport, ClientRuntime()), sys.getswitchinterval()
     core, is_over, kept = client._core, threading.Event(), deque(maxlen=50)
 
     def begin():
@@ -321,7 +329,7 @@ def test_client_closes_while_other_threads_are_using_it():
 
 def test_close_does_not_wait_for_rejected_calls(monkeypatch):
     monkeypatch.setattr("pyraft.client.reads._MOST_WAITING", 3)
-    client = Client.over(Down, ClientRuntime(), timeout=10 * PATIENCE)
+    client = Client.over(RefusingTransport, ClientRuntime(), timeout=10 * PATIENCE)
     reads = [client.get("x") for _ in range(3)]
     gc.disable()
     try:
@@ -337,7 +345,7 @@ def test_close_does_not_wait_for_rejected_calls(monkeypatch):
 
 def test_pending_reads_fail_when_the_client_stops_waiting_for_them():
     """This happens when a server stops. The reads would otherwise be retried until the process exits."""
-    client = Client.over(Down, ClientRuntime(), timeout=10 * PATIENCE)
+    client = Client.over(RefusingTransport, ClientRuntime(), timeout=10 * PATIENCE)
     reads = [client.get("x") for _ in range(3)]
     tasks = [reader._task for reader in client._core._readers.values()]
 
@@ -350,7 +358,7 @@ def test_pending_reads_fail_when_the_client_stops_waiting_for_them():
 
 def test_close_waits_only_one_timeout_for_blocked_update_functions():
     is_over = threading.Event()
-    client = Client.over(NoKeys, ClientRuntime(), timeout=0.5)
+    client = Client.over(EmptyStoreTransport, ClientRuntime(), timeout=0.5)
     updates = [client.update("x", lambda old: is_over.wait() and old) for _ in range(100)]
     try:
         assert in_thread(client.close)() is None
@@ -360,24 +368,24 @@ def test_close_waits_only_one_timeout_for_blocked_update_functions():
 
 
 def test_client_survives_failure_to_start_a_reader_thread(caplog):
-    def refuse(*_):
+    def fail_to_start(*_):
         raise RuntimeError("can't start new thread")
 
-    mock = Mock(lambda method, path, body: lends(9, 0) if body else opened(method, path, body))
+    mock = Mock(lambda method, path, body: grant_response(9, 0) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
         client.lock("x").acquire()
-        eventually(lambda: client._loans._line, "it stands in line")
-        client._core.read = refuse
+        eventually(lambda: client._loans._line, "the request is in the wait queue")
+        client._core.read = fail_to_start
         client.put("x", b"1").result(PATIENCE)
         client.put("x", b"2").result(PATIENCE)
     assert "can't start new thread" in caplog.text
 
 
 def test_acquire_times_out_if_the_notification_thread_cannot_start(monkeypatch):
-    def refuse(_):
+    def fail_to_start(_):
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr("pyraft.client.recipes.grants.News.start", refuse)
+    monkeypatch.setattr("pyraft.client.recipes.grants.News.start", fail_to_start)
     in_line = 200, pack([1, 9, [pack([0, [9, 0, b"", 0]])]])
     mock = Mock(lambda method, path, body: in_line if body else opened(method, path, body))
     with mock.running() as place, Client(place, follow=False) as client, pytest.raises(LockTimeoutError):
@@ -385,11 +393,11 @@ def test_acquire_times_out_if_the_notification_thread_cannot_start(monkeypatch):
 
 
 def test_client_survives_failure_to_start_the_callback_thread(caplog):
-    def refuse():
+    def fail_to_start():
         raise RuntimeError("can't start new thread")
 
-    with Client.over(NoKeys, ClientRuntime(), timeout=0.5) as client:
-        start, client._core.callbacks._start = client._core.callbacks._start, refuse
+    with Client.over(EmptyStoreTransport, ClientRuntime(), timeout=0.5) as client:
+        start, client._core.callbacks._start = client._core.callbacks._start, fail_to_start
         called = []
         for call in (lambda: client.get("x"), lambda: client.put("x", b"")):
             futures = [call() for _ in range(2)]
@@ -399,17 +407,17 @@ def test_client_survives_failure_to_start_the_callback_thread(caplog):
                 future.exception(PATIENCE)
         client._core.callbacks._start = start
         client._core.callbacks.put(dict)
-        eventually(lambda: len(called) == 4, "they are called after all")
+        eventually(lambda: len(called) == 4, "the callbacks run")
     assert "can't start new thread" in caplog.text
 
 
 def test_check_fails_while_another_thread_is_reporting_the_loss():
     """That thread can be paused between two statements for long enough that another client gets the lock."""
-    mock = Mock(lambda method, path, body: lends(9, 9) if body else opened(method, path, body))
+    mock = Mock(lambda method, path, body: grant_response(9, 9) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
         hold = client.lock("x").acquire().result(PATIENCE)
         hold.check()
-        assert client._loans.forget(hold._ticket), "the other thread has begun"
+        assert client._loans.forget(hold._ticket), "the other thread has started reporting the loss"
         with pytest.raises(LockLostError):
             hold.check()
         assert hold.is_lost
@@ -422,7 +430,7 @@ def test_all_locks_are_lost_with_their_session_even_if_a_callback_raises(caplog)
         if body is None:
             return opened(method, path, body)
         number = len(commands_sent(mock))
-        return (410, b"{}") if number == 3 else lends(number, number)
+        return (410, b"{}") if number == 3 else grant_response(number, number)
 
     def fail():
         raise ZeroDivisionError
@@ -443,7 +451,7 @@ def test_all_locks_are_lost_with_their_session_even_if_a_callback_raises(caplog)
 
 
 def test_oversized_command_does_not_consume_a_sequence_number():
-    mock = Mock(lambda method, path, body: lends(9, 9) if body else opened(method, path, body))
+    mock = Mock(lambda method, path, body: grant_response(9, 9) if body else opened(method, path, body))
     with mock.running() as place, Client(place, follow=False) as client:
         with pytest.raises(CommandTooLargeError):
             client.put("x", bytes(2 << 20)).result(PATIENCE)
@@ -452,14 +460,14 @@ def test_oversized_command_does_not_consume_a_sequence_number():
     assert sent[:2] == [1, 1]
 
 
-class Down(Wire):
+class RefusingTransport(Wire):
     """A transport on which every connection is refused."""
 
     def __init__(self):
-        self.patience = {}
+        self.timeouts = {}
 
     def ask(self, place, question, seconds):
-        self.patience.setdefault(question.target.partition("?")[0], []).append(seconds)
+        self.timeouts.setdefault(question.target.partition("?")[0], []).append(seconds)
         raise NotDeliveredError("connection refused")
 
     def follow(self, place, question, silence):
@@ -472,7 +480,7 @@ class Down(Wire):
         pass
 
 
-class Deaf(Down):
+class IgnoresCloseTransport(RefusingTransport):
     """A transport that responds to commands but fails requests to close the session."""
 
     def ask(self, place, question, seconds):
@@ -488,26 +496,26 @@ class Deaf(Down):
 
 def test_close_waits_only_briefly_for_an_unresponsive_server():
     """The session expires on its own eventually, however long its TTL is."""
-    wire = Deaf()
+    wire = IgnoresCloseTransport()
     with Client.over(lambda: wire, ClientRuntime(), ttl=600.0) as client:
         client.put("x", b"1").result(PATIENCE)
-    assert max(wire.patience["/v1/sessions/17"]) < 2.0
-    assert len(wire.patience["/v1/sessions/17"]) < 20  # the attempts back off
+    assert max(wire.timeouts["/v1/sessions/17"]) < 2.0
+    assert len(wire.timeouts["/v1/sessions/17"]) < 20  # the attempts back off
 
 
 def test_refused_connections_do_not_increase_the_attempt_timeout():
     """The next server may hang, and a longer timeout could let the session expire."""
-    wire = Down()
+    wire = RefusingTransport()
     with Client.over(lambda: wire, ClientRuntime(), timeout=0.5) as client:
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises((NotAppliedError, TimeoutError)):
                 future.result(PATIENCE)
-    for seconds in wire.patience.values():
+    for seconds in wire.timeouts.values():
         assert 4 < len(seconds) < 20  # the attempts back off
         assert {*seconds} == {seconds[0]}
 
 
-class NoKeys(Down):
+class EmptyStoreTransport(RefusingTransport):
     """A transport that responds only to reads, and finds no keys."""
 
     def ask(self, place, question, seconds):
@@ -516,15 +524,15 @@ class NoKeys(Down):
         return super().ask(place, question, seconds)
 
 
-class Silent(Down):
+class SlowTransport(RefusingTransport):
     """A transport on which the first seven requests to each path time out."""
 
     def ask(self, place, question, seconds):
         path = question.target.partition("?")[0]
-        asked = self.patience.setdefault(path, [])
+        asked = self.timeouts.setdefault(path, [])
         asked.append(seconds)
         if len(asked) < 8:
-            raise TransportError("no answer came")
+            raise TransportError("no response")
         if path == "/v1/sessions":
             return Reply(200, {}, pack([1, 17, 1 << 20]))
         return Reply(200, {}, pack([1, 5, [pack([0, None])]]))
@@ -533,13 +541,13 @@ class Silent(Down):
 def test_attempt_timeout_leaves_time_to_try_other_servers(monkeypatch):
     """However many attempts fail, the timeout stays within a fraction of the session TTL or the read timeout."""
     monkeypatch.setattr(retry, "_SLOW_SECONDS", 0.0)  # treat every failure as a timeout
-    wire = Silent()
+    wire = SlowTransport()
     with Client.over(lambda: wire, ClientRuntime(), timeout=9.0, ttl=TTL) as client:
         client.get("x").result()
         client.put("x", b"1").result()
-    assert max(wire.patience["/v1/sessions"]) > TTL  # no session exists yet that could expire
-    assert max(wire.patience["/v1/sessions/17"]) == TTL / 2 + 0.5
-    assert 3.0 < max(wire.patience["/v1/read"]) <= 3.5
+    assert max(wire.timeouts["/v1/sessions"]) > TTL  # no session exists yet that could expire
+    assert max(wire.timeouts["/v1/sessions/17"]) == TTL / 2 + 0.5
+    assert 3.0 < max(wire.timeouts["/v1/read"]) <= 3.5
 
 
 class Accounts(Replicated):
@@ -550,9 +558,9 @@ class Accounts(Replicated):
 
 def test_query_gets_a_long_attempt_timeout():
     """A query runs application code. With a short timeout, a slow query would be rerun and never return."""
-    wire = Down()
+    wire = RefusingTransport()
     client = Client.over(lambda: wire, ClientRuntime(), timeout=60.0)
     client.call(Accounts.total)
-    eventually(lambda: wire.patience, "it is asked")
+    eventually(lambda: wire.timeouts, "the request is sent")
     client.leave(0)
-    assert 29.0 < wire.patience["/v1/read"][0] <= 30.0
+    assert 29.0 < wire.timeouts["/v1/read"][0] <= 30.0

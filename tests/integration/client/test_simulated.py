@@ -39,7 +39,7 @@ STATUS = [
 ]
 
 
-class SimWire(Wire):
+class SimTransport(Wire):
     """A transport that passes each request to a gateway, on a thread of that server's simulated process."""
 
     def __init__(self, cluster, gateways, cuts, runtime):
@@ -50,7 +50,7 @@ class SimWire(Wire):
         server = self.cluster.servers[place.host]
         if self.is_cut_off():
             self.runtime.signal().wait(seconds)
-            raise TransportError("no answer came")
+            raise TransportError("no response")
         if not server.is_serving:
             raise NotDeliveredError("connection refused")
         if not question.may_go():
@@ -63,15 +63,15 @@ class SimWire(Wire):
             over.set()
 
         spawn = partial(self.cluster.scheduler.spawn, f"user-{server.id}", group=server.group)
-        luck = self.rng.random()
-        if luck > 0.05:  # otherwise the request is lost
+        roll = self.rng.random()
+        if roll > 0.05:  # otherwise the request is lost
             spawn(run=work)
-        if luck > 0.9 and question.method == "POST":  # the request is duplicated
+        if roll > 0.9 and question.method == "POST":  # the request is duplicated
             spawn(run=partial(work, self.rng.random() * 3))
-        if luck > 0.95:  # the response is lost
+        if roll > 0.95:  # the response is lost
             over = self.runtime.signal()
         if not over.wait(seconds):
-            raise TransportError("no answer came")
+            raise TransportError("no response")
         return found[0]
 
     def is_cut_off(self):
@@ -90,7 +90,7 @@ class SimWire(Wire):
             self.runtime.signal().wait(0.2)
             server = self.cluster.servers[place.host]
             if self.is_cut_off() or not server.is_serving or self.rng.random() < 0.02:
-                raise TransportError("it broke off")
+                raise TransportError("connection reset")
             loans = [loan._asdict() | {"item": ""} for loan in server.fsm.fsm.loans(session)]
             yield b"data: " + json.dumps({"loans": loans}).encode() + b"\n"
 
@@ -128,7 +128,7 @@ def answer(gateway, question):
 
 
 @pytest.fixture(params=[0, pytest.param(1, marks=pytest.mark.slow)])
-def world(request):
+def simulation(request):
     faults = [f.BadNetwork(0.5, 1.0), f.Crash(1.0, 0.3), f.Partition(1.0, 0.5)]
     with SimCluster(3, request.param, fsm=lambda: Sessions(Store()), config=QUICK, faults=faults) as cluster:
         cluster.leader()
@@ -136,9 +136,9 @@ def world(request):
 
         def client(timeout, cuts=None):
             runtime = SimRuntime(cluster.scheduler)
-            new_wire = partial(SimWire, cluster, gateways, cuts, runtime)
+            new_transport = partial(SimTransport, cluster, gateways, cuts, runtime)
             servers = [f"{id}:1" for id in cluster.servers]
-            return Client.over(new_wire, runtime, servers=servers, timeout=timeout, ttl=2.0)
+            return Client.over(new_transport, runtime, servers=servers, timeout=timeout, ttl=2.0)
 
         yield cluster, client
 
@@ -166,8 +166,8 @@ def run(cluster, works, seconds=10):
     assert failed == []
 
 
-def test_commands_are_applied_exactly_once_and_in_order(world):
-    cluster, new_client = world
+def test_commands_are_applied_exactly_once_and_in_order(simulation):
+    cluster, new_client = simulation
     results = []
 
     def count(client):
@@ -181,16 +181,16 @@ def test_commands_are_applied_exactly_once_and_in_order(world):
     assert sorted(results) == [*range(1, 81)]
 
 
-def test_error_type_indicates_whether_a_command_was_applied(world):
-    cluster, new_client = world
-    became = {}
+def test_error_type_indicates_whether_a_command_was_applied(simulation):
+    cluster, new_client = simulation
+    outcomes = {}
 
     def write(number, client):
         for turn in range(25):
             keys = [f"{number}/{turn}/{place}" for place in range(3)]
             for key, future in [(key, client.add(key)) for key in keys]:
                 error = future.exception()
-                became[key] = type(error)
+                outcomes[key] = type(error)
                 if error is None:
                     assert future.result() == 1
 
@@ -198,11 +198,11 @@ def test_error_type_indicates_whether_a_command_was_applied(world):
     cluster.run(5)
     found = {entry.key: entry.value for entry in cluster.leader().fsm.fsm.page().entries}
     assert {*found.values()} == {b"1"}
-    for key, kind in became.items():
+    for key, kind in outcomes.items():
         assert kind in (type(None), NotAppliedError, OutcomeUnknownError, SessionEndedError)
         assert kind is not type(None) or key in found
         assert kind is not NotAppliedError or key not in found
-    assert {*became.values()} >= {type(None), OutcomeUnknownError}
+    assert {*outcomes.values()} >= {type(None), OutcomeUnknownError}
 
 
 class Register:
@@ -220,8 +220,8 @@ class Register:
         return state, state
 
 
-def test_reads_and_writes_are_linearizable(world):
-    cluster, new_client = world
+def test_reads_and_writes_are_linearizable(simulation):
+    cluster, new_client = simulation
     history = []
 
     def use(name, client, rng):
@@ -254,8 +254,8 @@ def test_reads_and_writes_are_linearizable(world):
     assert {operation.output for operation in history} >= {None, "conflict"}
 
 
-def test_lock_is_exclusive_and_fencing_tokens_increase(world):
-    cluster, new_client = world
+def test_lock_is_exclusive_and_fencing_tokens_increase(simulation):
+    cluster, new_client = simulation
     newest, lost = [0], []
 
     def work(client):
@@ -284,8 +284,10 @@ def test_paused_holder_finds_its_lock_lost_when_it_resumes(what):
         def take(group):
             runtime = SimRuntime(cluster.scheduler, group)
             clocks.append(runtime.clock)
-            new_wire = partial(SimWire, cluster, gateways, None, runtime)
-            client = Client.over(new_wire, runtime, servers=["n1:1", "n2:1", "n3:1"], timeout=60.0, ttl=2.0)
+            new_transport = partial(SimTransport, cluster, gateways, None, runtime)
+            client = Client.over(
+                new_transport, runtime, servers=["n1:1", "n2:1", "n3:1"], timeout=60.0, ttl=2.0
+            )
             hold = client.lock("x").acquire().result()
             hold.check()
             held.append(hold)

@@ -15,13 +15,16 @@ from tests.support.http_clusters import ask, running
 def clusters(tmp_path, monkeypatch):
     """A production follower whose leader advertises the staging server's address, and the staging server."""
     with running(tmp_path / "a", size=2) as production, running(tmp_path / "b", size=1) as (staging,):
-        eventually(lambda: all(one.raft.leader_id for one in (*production, staging)), "all have leaders")
+        eventually(
+            lambda: all(one.raft.leader_id for one in (*production, staging)), "both clusters have a leader"
+        )
         (leader,) = [one for one in production if one.raft.status().id == one.raft.leader_id]
         (follower,) = [one for one in production if one is not leader]
         about = leader._app.gateway._about
         monkeypatch.setattr(leader._app.gateway, "_about", lambda: {**about(), "clients": staging.clients})
         eventually(
-            lambda: follower._app.gateway.leader_clients() == staging.clients, "clients are sent there"
+            lambda: follower._app.gateway.leader_clients() == staging.clients,
+            "the follower directs clients to staging",
         )
         yield follower, staging
 
@@ -31,9 +34,9 @@ def test_commands_and_reads_stay_in_the_configured_cluster(clusters):
     assert ask(staging, "PUT", "/v1/keys/count", b"1000").status == 204
     with Client(follower.clients) as client:
         assert client.add("count").result() == 1
-        has_looked = threading.Event()
-        client._core._scout.put(has_looked.set)
-        assert has_looked.wait(PATIENCE)
+        has_refreshed = threading.Event()
+        client._core._scout.put(has_refreshed.set)
+        assert has_refreshed.wait(PATIENCE)
         for number in range(2, 9):
             assert client.add("count").result() == number
             assert client.get("count").result().value == b"%d" % number

@@ -22,7 +22,7 @@ MEGABYTE = bytes(1 << 20)
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
     with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 
@@ -52,8 +52,8 @@ def test_restore_returns_the_store_to_the_backed_up_state(follower, tmp_path, ca
     for number in range(6):  # exceeds the body size limit of other routes
         assert ask(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE).status == 204
     ask(follower, "PUT", "/v1/keys/colour", b"red")
-    said = pyraft("backup", file, server=follower, capsys=capsys)
-    assert "verified" in said.out
+    message = pyraft("backup", file, server=follower, capsys=capsys)
+    assert "verified" in message.out
     assert check_backup(file).size > 6 * len(MEGABYTE)
 
     ask(follower, "PUT", "/v1/keys/colour", b"blue")
@@ -87,21 +87,26 @@ def test_restore_warns_during_a_rolling_upgrade(leader, follower, tmp_path, caps
     about = gateway._about
     monkeypatch.setattr(gateway, "_about", lambda: {**about(), "version": "0.0.9"})
     monkeypatch.setattr("sys.stdin", io.StringIO("no\n"))
-    said = pyraft("restore", file, server=leader, capsys=capsys, code=1).err
-    assert "different versions (0.0.9, " in said
+    message = pyraft("restore", file, server=leader, capsys=capsys, code=1).err
+    assert "different versions (0.0.9, " in message
 
 
 def test_corrupt_backup_is_rejected_by_both_cli_and_server(leader, tmp_path, capsys):
     file = tmp_path / "now.backup"
     ask(leader, "PUT", "/v1/keys/colour", b"red")
     pyraft("backup", file, server=leader, capsys=capsys)
-    whole = file.read_bytes()
+    intact = file.read_bytes()
     ask(leader, "PUT", "/v1/keys/colour", b"blue")
-    at = len(whole) - 40
-    for damaged in (whole[:-1], whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :], b"", b"no backup\n"):
-        file.write_bytes(damaged)
+    at = len(intact) - 40
+    for corrupt in (
+        intact[:-1],
+        intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :],
+        b"",
+        b"no backup\n",
+    ):
+        file.write_bytes(corrupt)
         pyraft("restore", file, "--yes", server=leader, capsys=capsys, code=5)
-        assert ask(leader, "PUT", "/v1/backup", damaged).status == 422
+        assert ask(leader, "PUT", "/v1/backup", corrupt).status == 422
     pyraft("restore", tmp_path / "none", "--yes", server=leader, capsys=capsys, code=2)
     pyraft("backup", tmp_path, server=leader, capsys=capsys, code=2)
     assert value_of(leader, "colour") == b"blue"
@@ -116,7 +121,7 @@ def test_follower_redirects_a_restore_to_the_leader(leader, follower):
 
 def test_restore_during_a_membership_change_is_retryable(tmp_path, capsys):
     with running(tmp_path) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         leader = next(one for one in servers if one.raft.status().id == one.raft.leader_id)
         first, second = (one.raft for one in servers if one is not leader)
         ask(leader, "PUT", "/v1/keys/colour", b"red")
@@ -147,7 +152,7 @@ def test_stalled_downloads_occupy_transfer_slots_until_they_disconnect(follower)
     assert value_of(follower, "large/11") == MEGABYTE
     for one in slow:
         one.close()
-    eventually(lambda: ask(follower, "GET", "/v1/backup").status == 200, "there is room again")
+    eventually(lambda: ask(follower, "GET", "/v1/backup").status == 200, "a slot is free again")
 
 
 def test_failure_to_create_the_temporary_file_frees_the_transfer_slot(leader, monkeypatch):

@@ -39,16 +39,19 @@ def test_status_reports_an_expired_certificate_and_then_clock_skew(tmp_path):
     try:
         # Bootstrapping requires all members, so there is no leader yet.
         eventually(
-            lambda: f"n3 (127.0.0.1:{ports[2]}) has been unreachable" in status(), "it names the member"
+            lambda: f"n3 (127.0.0.1:{ports[2]}) has been unreachable" in status(), "status names the member"
         )
-        eventually(lambda: "certificate has expired" in status(), "it says why")
+        eventually(lambda: "certificate has expired" in status(), "status gives the reason")
         assert "Replace the peer's certificate" in status()
         sign(tmp_path, "n3.pem", days=2)  # no server is restarted
-        eventually(lambda: "the clock of n3 is 2 hours behind the other members'" in status(), "it is back")
+        eventually(
+            lambda: "the clock of n3 is 2 hours behind the other members'" in status(),
+            "the member has rejoined",
+        )
         # n3 keeps reporting each peer as unreachable until it has reconnected to that peer.
         eventually(
             lambda: "certificate" not in status().replace("certificate validation", ""),
-            "no certificate is named any more",
+            "no certificate problem is reported",
         )
         pyraft("put", "colour", "red", *tls, str(tmp_path / "cert.pem"), servers=servers)
     finally:

@@ -104,7 +104,7 @@ def test_a_member_joins_through_either_port_of_a_cluster_with_a_client_ca(tmp_pa
     with running(tmp_path, 1, tls=members.tls("n1", client_ca=clients.file)) as (server,):
         target = server.clients if port == "client" else server.raft.status().address
         with joining(tmp_path, target, members.tls("new", client_ca=clients.file)) as new:
-            eventually(lambda: is_member(new, "new"), "it has joined")
+            eventually(lambda: is_member(new, "new"), "the server has joined")
 
 
 @pytest.mark.parametrize("port", ["member", "client"])
@@ -168,7 +168,9 @@ def test_the_warning_ends_when_the_client_ca_leaves_the_member_bundle(tmp_path, 
         assert member_call(server, dashboard) is grpc.StatusCode.OK
         bundle.write_bytes(members.file.read_bytes())
         eventually(lambda: "warnings" not in server._app.gateway.describe(), "the warning is gone")
-        eventually(lambda: member_call(server, dashboard) is grpc.StatusCode.UNAVAILABLE, "it is rejected")
+        eventually(
+            lambda: member_call(server, dashboard) is grpc.StatusCode.UNAVAILABLE, "the call is rejected"
+        )
         assert reads(server, dashboard)
 
 
@@ -195,7 +197,9 @@ def test_with_a_single_ca_a_client_added_to_the_token_file_is_rejected(tmp_path,
     with running(tmp_path, 1, tls=members.tls("n1"), rights=Rights.load(file)) as (server,):
         assert member_call(server, app) is grpc.StatusCode.OK
         file.write_text("app.example write certificate\n")
-        eventually(lambda: member_call(server, app) is grpc.StatusCode.PERMISSION_DENIED, "it is rejected")
+        eventually(
+            lambda: member_call(server, app) is grpc.StatusCode.PERMISSION_DENIED, "the call is rejected"
+        )
 
 
 @pytest.mark.parametrize("shared", [False, True], ids=["named after members", "one for all members"])

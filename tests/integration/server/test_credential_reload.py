@@ -21,7 +21,7 @@ from tests.support.http_clusters import ask, running
 
 
 @pytest.fixture(autouse=True)
-def often(monkeypatch):
+def reload_often(monkeypatch):
     monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.1)
     monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.1)
 
@@ -45,20 +45,20 @@ def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, ca
             assert watch.recv(1 << 16).startswith(b"HTTP/1.1 200")
 
             file.write_text(line("ann") + line("cyd", "write"))
-            eventually(lambda: status(server, "cyd") == 200, "the new one comes in")
+            eventually(lambda: status(server, "cyd") == 200, "the new token is accepted")
             assert [status(server, name) for name in ("ann", "bob")] == [200, 401]
             assert ask(server, "PUT", "/v1/keys/a", b"1", Authorization="Bearer ann").status == 403
             assert ask(server, "PUT", "/v1/keys/a", b"secret", Authorization="Bearer cyd").status == 204
-            told = b""
-            while not told.endswith(b"0\r\n\r\n"):  # the end of a chunked body
-                told += watch.recv(1 << 16)
-            assert b"secret" not in told
+            received = b""
+            while not received.endswith(b"0\r\n\r\n"):  # the end of a chunked body
+                received += watch.recv(1 << 16)
+            assert b"secret" not in received
 
         file.write_text("ann may read\n")
-        eventually(lambda: "the previous tokens remain in effect" in caplog.text, "it complains")
+        eventually(lambda: "the previous tokens remain in effect" in caplog.text, "the error is logged")
         assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 401, 200]
-        (said,) = [one for one in caplog.records if "the previous tokens remain in effect" in one.message]
-        assert said.levelno == logging.WARNING
+        (message,) = [one for one in caplog.records if "the previous tokens remain in effect" in one.message]
+        assert message.levelno == logging.WARNING
         answer = ask(server, "GET", "/v1/status", Authorization="Bearer ann").json
         assert "line 1: the second field (the rights) must be" in answer["wrong"][0]
 
@@ -130,7 +130,7 @@ def test_new_connections_get_the_new_certificate(tmp_path, has_tokens):
         for name in ("cert.pem", "key.pem", "ca.pem"):
             (live / name).write_bytes((home / name).read_bytes())
 
-    def comes_in(home):
+    def can_connect(home):
         """Return whether a client with the certificates in ``home`` can connect and get a response."""
         context = ssl.create_default_context(cafile=str(home / "ca.pem"))
         if not has_tokens:
@@ -150,10 +150,10 @@ def test_new_connections_get_the_new_certificate(tmp_path, has_tokens):
     tls = Tls.from_files(live / "cert.pem", live / "key.pem", live / "ca.pem")
     rights = Rights([("ann", "read", "0" * 64)]) if has_tokens else None
     with running(tmp_path, 1, tls=tls, rights=rights) as (server,):
-        assert (comes_in(first), comes_in(second)) == (True, False)
+        assert (can_connect(first), can_connect(second)) == (True, False)
         put(second)
-        eventually(lambda: comes_in(second), "it has the new one")
-        assert not comes_in(first)
+        eventually(lambda: can_connect(second), "the server uses the new certificate")
+        assert not can_connect(first)
 
 
 def test_client_certificate_grants_the_rights_listed_for_its_name(tmp_path):
@@ -180,7 +180,7 @@ def test_client_certificate_grants_the_rights_listed_for_its_name(tmp_path):
         assert answer("GET", "/v1/keys/a", with_certificate=False) == 401
         assert answer("GET", "/v1/keys/a", with_certificate=False, Authorization="Bearer ann") == 200
         file.write_text("elsewhere admin certificate\n")
-        eventually(lambda: answer("GET", "/v1/keys/a") == 401, "the name is gone")
+        eventually(lambda: answer("GET", "/v1/keys/a") == 401, "the name loses access")
 
 
 def test_certificate_only_access_list_requires_tls(tmp_path):

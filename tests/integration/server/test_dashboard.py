@@ -23,7 +23,7 @@ from tests.support.browser import Browser, find_browser
 from tests.support.clusters import PATIENCE, Recorder, eventually
 from tests.support.http_clusters import ask, running
 
-EVIL = "<img src=x onerror=\"document.title='gone'\">"
+MARKUP = "<img src=x onerror=\"document.title='gone'\">"
 
 
 class Client:
@@ -46,7 +46,7 @@ def leader_of(servers):
     def leaders():
         return [one for one in servers if one.raft.state.name == "LEADER"]
 
-    eventually(leaders, "somebody leads")
+    eventually(leaders, "a leader is elected")
     return leaders()[0]
 
 
@@ -56,8 +56,8 @@ def servers(tmp_path_factory):
     with running(tmp_path_factory.mktemp("servers")) as servers:
         leader = leader_of(servers)
         holder, waiter = Client(leader), Client(leader)
-        holder.do(commands.take(EVIL, 1, b"the holder"))
-        waiter.do(commands.take(EVIL, 1, EVIL.encode()))
+        holder.do(commands.take(MARKUP, 1, b"the holder"))
+        waiter.do(commands.take(MARKUP, 1, MARKUP.encode()))
         waiter.do(commands.take("q", 0, b"\xff"))
         holder.do(commands.stock("q", b"1"))
         holder.do(commands.stock("q", b"2"))
@@ -67,14 +67,14 @@ def servers(tmp_path_factory):
 @pytest.fixture(scope="module")
 def browser(tmp_path_factory):
     if find_browser() is None:
-        pytest.skip("there is no Chromium here: apt-get install chromium")
+        pytest.skip("Chromium is not installed: apt-get install chromium")
     browser = Browser(tmp_path_factory.mktemp("browser"))
     yield browser
     browser.close()
 
 
 @contextmanager
-def looking(server):
+def overview_events(server):
     """Yield an iterator over the events of the server's overview stream."""
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock, sock.makefile("rb") as lines:
@@ -82,8 +82,8 @@ def looking(server):
         yield (json.loads(line[len(b"data: ") :]) for line in lines if line.startswith(b"data: "))
 
 
-def wait_until(events, is_so):
-    return next(event for event in events if is_so(event))
+def wait_until(events, predicate):
+    return next(event for event in events if predicate(event))
 
 
 # ── event stream ──
@@ -92,7 +92,7 @@ def wait_until(events, is_so):
 def test_every_member_reports_all_members(servers):
     leader = leader_of(servers)
     for server in servers:
-        with looking(server) as events:
+        with overview_events(server) as events:
             now = wait_until(events, lambda event: "all 3 members are healthy" in event["headline"])
         assert now["asked"] == server.raft.status().id
         assert now["leader"] == now["leaders"][0]["leader"] == leader.raft.status().id
@@ -110,8 +110,8 @@ def test_differing_token_file_is_reported_without_revealing_its_contents(servers
     assert wrong.startswith("the tokens of n3 differ from those of n1 and n2")
     assert all(others.mark not in ask(one, "GET", "/v1/status").body.decode() for one in servers)
     assert main(["status", "--servers", servers[0].clients]) == 0
-    said = capsys.readouterr().out
-    assert f"is the leader, and the cluster is degraded\n- {wrong}\n" in said
+    message = capsys.readouterr().out
+    assert f"is the leader, and the cluster is degraded\n- {wrong}\n" in message
 
 
 def test_hashicorp_raft_member_is_not_reported_as_unreachable(servers, monkeypatch, capsys):
@@ -139,20 +139,20 @@ def test_hashicorp_raft_member_is_not_reported_as_unreachable(servers, monkeypat
 
 def test_overview_lists_locks_queues_and_sessions_with_holders_and_waiters(servers):
     leader = leader_of(servers)
-    with looking(leader) as events:
+    with overview_events(leader) as events:
         now = next(events)
     (lock,), (queue,) = now["locks"], now["queues"]
-    assert (lock["name"], lock["lent"], lock["waiting"]) == (EVIL, 1, 1)
+    assert (lock["name"], lock["lent"], lock["waiting"]) == (MARKUP, 1, 1)
     assert [one["note"] for one in lock["holders"]] == ["the holder"]
-    assert [one["note"] for one in lock["line"]] == [EVIL]
+    assert [one["note"] for one in lock["line"]] == [MARKUP]
     assert (queue["name"], queue["free"], [one["note"] for one in queue["holders"]]) == ("q", 1, ["\\xff"])
     assert now["sessions"]["count"] == 2
-    assert [one["has"] for one in now["sessions"]["some"]] == [[EVIL], ["q"]]
+    assert [one["has"] for one in now["sessions"]["some"]] == [[MARKUP], ["q"]]
 
 
 def test_overview_reports_command_rate_and_latency(servers):
     leader = leader_of(servers)
-    with looking(servers[0]) as events:
+    with overview_events(servers[0]) as events:
         before = wait_until(events, lambda event: event["work"])
         for number in range(20):
             leader.raft.apply(commands.write({"k": b"%d" % number})).result(PATIENCE)
@@ -162,23 +162,23 @@ def test_overview_reports_command_rate_and_latency(servers):
 
 
 def test_overview_of_a_custom_state_machine_omits_store_data(tmp_path):
-    with running(tmp_path, 1, fsm=Recorder()) as servers, looking(servers[0]) as events:
+    with running(tmp_path, 1, fsm=Recorder()) as servers, overview_events(servers[0]) as events:
         now = wait_until(events, lambda event: event["leader"])
         assert not {"locks", "queues", "keys"} & set(now)
 
 
 @pytest.fixture(scope="module")
-def guarded(tmp_path_factory):
+def protected(tmp_path_factory):
     rights = Rights([("ann", "read", hashlib.sha256(b"secret").hexdigest())])
     with running(tmp_path_factory.mktemp("guarded"), 1, rights=rights) as (server,):
         yield server
 
 
-def test_overview_requires_a_token_but_the_static_page_does_not(guarded):
-    assert ask(guarded, "GET", "/").status == 200
-    assert ask(guarded, "GET", "/", Host="rebound.example").status == 421
-    assert ask(guarded, "GET", "/v1/overview").status == 401
-    assert ask(guarded, "HEAD", "/v1/overview", Authorization="Bearer secret").status == 405
+def test_overview_requires_a_token_but_the_static_page_does_not(protected):
+    assert ask(protected, "GET", "/").status == 200
+    assert ask(protected, "GET", "/", Host="rebound.example").status == 421
+    assert ask(protected, "GET", "/v1/overview").status == 401
+    assert ask(protected, "HEAD", "/v1/overview", Authorization="Bearer secret").status == 405
 
 
 def test_dashboard_is_one_file_without_external_resources(servers):
@@ -285,10 +285,10 @@ def test_health_assessment_describes_the_cluster_state(members, state, words):
 
 
 def test_slow_member_is_not_also_reported_as_unreachable():
-    said = {
+    message = {
         "problems": ["c at c:7000 is missing for 9 s: no answer", "b at b:7000 is missing for 9 s: refused"]
     }
-    wrong = judge("a", [LEADER | said, member("b", False), member("c", write=9.5)], []).wrong
+    wrong = judge("a", [LEADER | message, member("b", False), member("c", write=9.5)], []).wrong
     assert [text[:10] for text in wrong] == ["a: b at b:", "c is reach"]
 
 
@@ -315,10 +315,10 @@ def test_lagging_member_is_listed_as_degraded():
 
 
 def test_problem_reported_by_several_members_is_listed_once():
-    said = "c at c:7000 is missing for {} s: refused"
+    message = "c at c:7000 is missing for {} s: refused"
     members = [
-        LEADER | {"problems": [said.format(3)]},
-        member("b", problems=[said.format(4)]),
+        LEADER | {"problems": [message.format(3)]},
+        member("b", problems=[message.format(4)]),
         member("c", False),
     ]
     assert judge("b", members, []).wrong == ["a, b: c at c:7000 is missing for 3 s: refused"]
@@ -327,14 +327,14 @@ def test_problem_reported_by_several_members_is_listed_once():
 # ── in a browser ──
 
 
-def test_dashboard_accepts_a_token_from_the_keyboard_alone(guarded, browser):
-    browser.open(f"http://{guarded.clients}/")
+def test_dashboard_accepts_a_token_from_the_keyboard_alone(protected, browser):
+    browser.open(f"http://{protected.clients}/")
     browser.wait_for("requires a token")
     for token, answer in (("wrong", "does not recognize the token"), ("secret", "n1 is the leader")):
         browser.type(token)
         browser.press("Enter", 13)
         browser.wait_for(answer)
-    assert browser.look("location.href") == f"http://{guarded.clients}/"
+    assert browser.look("location.href") == f"http://{protected.clients}/"
     assert browser.look("localStorage.length + sessionStorage.length + document.cookie.length") == 0
 
 
@@ -343,28 +343,28 @@ def test_browser_event_source_receives_watch_events(servers, browser):
     browser.look(
         "void (window.told = [], new EventSource('/v1/watch?prefix=told').onmessage = one => told.push(one.data))"
     )
-    eventually(lambda: browser.look("told.length"), "the state comes first")
+    eventually(lambda: browser.look("told.length"), "the snapshot arrives")
 
     assert ask(servers[1], "PUT", "/v1/keys/told", b"red").status == 204
 
-    eventually(lambda: browser.look("told.join().includes('red')"), "it hears of the change")
+    eventually(lambda: browser.look("told.join().includes('red')"), "the change arrives")
 
 
 @contextmanager
 def slow_disk(server, monkeypatch):
     """Block the server's log writes until the ``with`` block exits."""
-    store, goes_on = server.raft._node.context.state.log._store, threading.Event()
+    store, proceed = server.raft._node.context.state.log._store, threading.Event()
     write = store.store_logs
 
     def write_late(logs):
-        assert goes_on.wait(PATIENCE)
+        assert proceed.wait(PATIENCE)
         write(logs)
 
     monkeypatch.setattr(store, "store_logs", write_late)
     try:
         yield
     finally:
-        goes_on.set()
+        proceed.set()
 
 
 def test_a_browser_shows_a_slow_follower_until_it_has_caught_up(servers, browser, monkeypatch):
@@ -391,7 +391,7 @@ def test_browser_escapes_markup_and_shows_member_failures_live(servers, browser)
     browser.set_width(360, is_dark=True)
     browser.open(f"http://{server.clients}/")
     browser.wait_for("all 3 members are healthy")
-    assert EVIL in browser.text()
+    assert MARKUP in browser.text()
     assert browser.look("document.querySelectorAll('img').length") == 0
     assert browser.look("document.documentElement.scrollWidth") <= 360
     dark = browser.look("getComputedStyle(document.body).backgroundColor")
@@ -401,10 +401,10 @@ def test_browser_escapes_markup_and_shows_member_failures_live(servers, browser)
         "void getSelection().selectAllChildren(document.querySelector('#rest section:nth-child(2) td'))"
     )
     browser.look("void (window.seen = document.querySelector('#since').textContent)")
-    eventually(lambda: browser.look("document.querySelector('#since').textContent !== seen"), "it goes on")
-    assert browser.look("String(getSelection())").strip() == EVIL, (
-        "what does not change can be selected and copied"
+    eventually(
+        lambda: browser.look("document.querySelector('#since').textContent !== seen"), "the page updates"
     )
+    assert browser.look("String(getSelection())").strip() == MARKUP, "unchanged text must stay selected"
     assert not browser.complaints
 
     leader.stop()

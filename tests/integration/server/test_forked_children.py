@@ -72,7 +72,7 @@ with server() as running:
     if not child:
         waiting.close()
         os.close(writing)
-        os.read(reading, 1)  # until the parent lets it go
+        os.read(reading, 1)  # block until the parent closes the pipe
         os._exit(0)
 while waiting.recv(1 << 16): pass
 try: socket.create_connection(clients, timeout=60)

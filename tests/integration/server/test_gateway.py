@@ -26,8 +26,8 @@ class Clients:
         self.cluster = cluster
         self.gateways = {}
         self.rng = cluster.scheduler.random("clients")
-        self.acknowledged = self.unknown = self.refused = 0
-        self.go_on = True
+        self.acknowledged = self.unknown = self.rejected = 0
+        self.running = True
         self.stale = []
 
     def gateway(self, server):
@@ -38,7 +38,7 @@ class Clients:
             self.gateways[server.id] = known
         return known[1]
 
-    def ask(self, server, question, patience):
+    def ask(self, server, request, timeout):
         """Return the result or exception of ``request(gateway)``, or a TimeoutError if there is no response."""
         if server.raft is None or not server.is_up:
             return NotAppliedError("connection refused")
@@ -46,50 +46,50 @@ class Clients:
 
         def work():
             try:
-                found[0] = question(self.gateway(server))
+                found[0] = request(self.gateway(server))
             except Exception as error:
                 found[0] = error
             over.set()
 
         self.cluster.scheduler.spawn(f"user-{server.id}", work, server.group)
-        over.wait(patience)
+        over.wait(timeout)
         return found[0]
 
     def write(self):
         """Increment a counter repeatedly, and count the outcomes."""
-        while self.go_on:
+        while self.running:
             server = self.rng.choice(list(self.cluster.servers.values()))
-            add = partial(self.add, patience=0.7)
+            add = partial(self.add, timeout=0.7)
             outcome = self.ask(server, add, 1.5)
             if isinstance(outcome, int):
                 self.acknowledged += 1
             elif isinstance(outcome, NotAppliedError):
-                self.refused += 1
+                self.rejected += 1
             else:
                 self.unknown += 1
             self.cluster.scheduler.sleep(self.rng.random() * 0.05)
 
     @staticmethod
-    def add(gateway, patience):
-        return gateway.apply(commands.add("n"), patience).result(patience + 0.5)
+    def add(gateway, timeout):
+        return gateway.apply(commands.add("n"), timeout).result(timeout + 0.5)
 
     def read(self, max_age):
         """Read the counter repeatedly, and record reads that miss a write acknowledged ``max_age`` seconds
         ago.
         """
         history = [(0.0, 0)]
-        while self.go_on:
+        while self.running:
             server = self.rng.choice(list(self.cluster.servers.values()))
             history.append((self.cluster.now, self.acknowledged))
             since = self.cluster.now - max_age
             wanted = max((count for at, count in history if at <= since), default=0)
 
-            def look(gateway):
+            def read_counter(gateway):
                 gateway.refresh(max_age, 1.0).result(1.5)
                 entry = gateway.store.get("n")
                 return int(entry.value) if entry else 0
 
-            found = self.ask(server, look, 2.0)
+            found = self.ask(server, read_counter, 2.0)
             if isinstance(found, int) and found < wanted:
                 self.stale.append((server.id, found, wanted))
             self.cluster.scheduler.sleep(self.rng.random() * 0.05)
@@ -112,7 +112,7 @@ def test_forwarded_commands_apply_at_most_once_and_reads_are_fresh(seed):
         for max_age in (0.0, 0.3):
             cluster.scheduler.spawn(f"reader-{max_age}", partial(clients.read, max_age))
         cluster.run(8)
-        clients.go_on = False
+        clients.running = False
         cluster.stop_faults()
         cluster.run(8)
         total = int(cluster.apply(commands.add("n", 0)))
@@ -141,7 +141,7 @@ def test_slow_membership_changes_do_not_block_writes():
 
 
 @pytest.fixture
-def behind():
+def stale_follower():
     """The cluster, an up-to-date follower, its gateway, and a function that makes the follower stale.
 
     The function partitions the follower, commits a write without it, and returns the index of that write.
@@ -161,8 +161,8 @@ def behind():
         yield cluster, member, gateway, write_without
 
 
-def test_max_age_counts_the_time_that_the_machine_was_suspended(behind):
-    cluster, member, gateway, write_without = behind
+def test_max_age_counts_the_time_that_the_machine_was_suspended(stale_follower):
+    cluster, member, gateway, write_without = stale_follower
     clock = member.raft._runtime.clock
     cluster.freeze(member)
     slept_at = clock.read()
@@ -177,8 +177,8 @@ def test_max_age_counts_the_time_that_the_machine_was_suspended(behind):
 
 
 @pytest.mark.parametrize("is_cut_off", [True, False])
-def test_read_with_infinite_max_age_needs_no_quorum(behind, is_cut_off):
-    cluster, _, gateway, write_without = behind
+def test_read_with_infinite_max_age_needs_no_quorum(stale_follower, is_cut_off):
+    cluster, _, gateway, write_without = stale_follower
     seen = write_without()
     if not is_cut_off:
         cluster.heal()

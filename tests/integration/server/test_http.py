@@ -30,7 +30,7 @@ from tests.support.http_clusters import ask, running
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
     with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 
@@ -159,7 +159,7 @@ def test_leadership_is_transferred_on_request(servers, server):
     follower = next(one for one in servers if one.raft.leader_id not in (None, one.raft.status().id))
     id = follower.raft.status().id
     assert ask(follower, "POST", f"/v1/members/{id}/lead").status == 204
-    eventually(lambda: ask(server, "GET", "/v1/status").json["leader"] == id, "it leads")
+    eventually(lambda: ask(server, "GET", "/v1/status").json["leader"] == id, "the server is the leader")
 
 
 # ── limits ──
@@ -169,10 +169,10 @@ def raw(server, data, read=True):
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
         sock.sendall(data)
-        return whole_answer(sock) if read else b""
+        return read_response(sock) if read else b""
 
 
-def whole_answer(sock):
+def read_response(sock):
     """Read a response and return its status line and body, which may arrive long after the headers."""
     with HTTPResponse(sock) as answer:
         answer.begin()
@@ -214,7 +214,7 @@ def test_url_may_contain_unescaped_utf8_as_curl_sends_it(server):
             "GET /v1/keys?prefix=größ HTTP/1.1\r\nHost: localhost\r\n\r\n".encode(),
         ):
             sock.sendall(request)
-            answer = whole_answer(sock)
+            answer = read_response(sock)
     assert json.loads(answer.partition(b"\r\n\r\n")[2])["keys"][0]["value"] == "größer"
     assert ask(server, "GET", "/v1/keys/gr%C3%B6%C3%9Fe").body == value
 
@@ -239,7 +239,7 @@ def test_oversized_trailers_and_chunk_extensions_are_rejected(server):
 
 
 @pytest.mark.parametrize(
-    "behind", [b"GET /v1/keys/" + b"y" * 400_000, b"nonsense\r\n\r\n"], ids=["no end", "no HTTP"]
+    "behind", [b"GET /v1/keys/" + b"y" * 400_000, b"nonsense\r\n\r\n"], ids=["endless", "not HTTP"]
 )
 def test_invalid_data_after_a_complete_request_does_not_reject_it(server, behind):
     """The request is applied, so a 4xx response would mislead the client."""
@@ -261,9 +261,9 @@ def test_long_body_does_not_count_toward_the_next_requests_header_limit(server, 
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
         sock.sendall(ahead)
-        assert whole_answer(sock).startswith(b"HTTP/1.1 204 ")
+        assert read_response(sock).startswith(b"HTTP/1.1 204 ")
         sock.sendall(b"ng HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        assert whole_answer(sock).startswith(b"HTTP/1.1 200 ")
+        assert read_response(sock).startswith(b"HTTP/1.1 200 ")
 
 
 def test_body_is_kept_when_curl_offers_an_http2_upgrade(server):
@@ -308,7 +308,7 @@ def test_empty_value_is_not_stored_when_the_asgi_server_drops_the_body(server, l
         try:
             with socket.create_connection(listening.getsockname(), timeout=PATIENCE) as sock:
                 sock.sendall(put_head("dropped", "Connection: Upgrade", "Upgrade: h2c", length))
-                assert whole_answer(sock).startswith(b"HTTP/1.1 400 ")
+                assert read_response(sock).startswith(b"HTTP/1.1 400 ")
         finally:
             web.should_exit = True
             thread.join()
@@ -338,17 +338,17 @@ h11_max_incomplete_event_size
 
 
 def test_server_uses_only_options_of_the_oldest_supported_uvicorn(server, monkeypatch):
-    asked_for = set()
+    used_options = set()
 
     class Config(uvicorn.Config):
         def __init__(self, *arguments, **options):
-            asked_for.update(options)
+            used_options.update(options)
             super().__init__(*arguments, **options)
 
     monkeypatch.setattr(uvicorn, "Config", Config)
     _http_server(server._app, server._renewal)
-    assert asked_for
-    assert asked_for - set(UVICORN_0_34.split()) == set()
+    assert used_options
+    assert used_options - set(UVICORN_0_34.split()) == set()
 
 
 # ── watches ──
@@ -444,7 +444,7 @@ def test_event_id_from_another_history_yields_a_full_snapshot(server):
 def test_watch_ahead_of_a_stopped_member_is_not_flooded_with_keepalives(tmp_path, monkeypatch):
     monkeypatch.setattr(watching, "_AGAIN_SECONDS", 3600.0)
     with running(tmp_path, 1) as (server,):
-        eventually(lambda: server.raft.leader_id, "it leads")
+        eventually(lambda: server.raft.leader_id, "the server is the leader")
         server.raft.shutdown().result()
         source = EventSource(server, "w/", "1000000")
         while source.lines.readline() != b": still here\n":
@@ -500,12 +500,12 @@ def test_concurrent_watches_share_one_full_snapshot(server, monkeypatch):
         return found
 
     monkeypatch.setattr(store, "changes", changes)
-    heard = []
+    received = []
 
     async def watch(may_read):
         async def send(message):
             if b"data: " in message.get("body", b""):
-                heard.append(json.loads(message["body"].partition(b"data: ")[2])["puts"][0]["value"])
+                received.append(json.loads(message["body"].partition(b"data: ")[2])["puts"][0]["value"])
                 await may_read.wait()
 
         app_of_all = {"type": "http", "method": "GET", "path": "/v1/watch", "query_string": b"prefix=whole/"}
@@ -513,8 +513,8 @@ def test_concurrent_watches_share_one_full_snapshot(server, monkeypatch):
 
     async def begin(count, may_read):
         tasks = [asyncio.create_task(watch(may_read)) for _ in range(count)]
-        wanted = len(heard) + count
-        while len(heard) < wanted:
+        wanted = len(received) + count
+        while len(received) < wanted:
             await asyncio.sleep(0.01)
         return tasks
 
@@ -529,22 +529,22 @@ def test_concurrent_watches_share_one_full_snapshot(server, monkeypatch):
 
     app = App(server.raft, server.fsm, gateway=server._app.gateway)
     asyncio.run(asyncio.wait_for(main(), PATIENCE))
-    assert heard == ["0"] * 20 + ["1"] * 20
+    assert received == ["0"] * 20 + ["1"] * 20
     assert len(copies) == 2
 
 
-@pytest.mark.parametrize("most_shared", [0, 1 << 20])
-def test_concurrent_readers_each_receive_the_complete_snapshot(server, monkeypatch, most_shared):
-    monkeypatch.setattr(watching, "_MOST_SHARED_BYTES", most_shared)
-    keys = {f"together/{most_shared}/{number}": bytes(20_000) for number in range(12)}
+@pytest.mark.parametrize("max_shared", [0, 1 << 20])
+def test_concurrent_readers_each_receive_the_complete_snapshot(server, monkeypatch, max_shared):
+    monkeypatch.setattr(watching, "_MOST_SHARED_BYTES", max_shared)
+    keys = {f"together/{max_shared}/{number}": bytes(20_000) for number in range(12)}
     assert ask(server, "POST", "/v1/apply", commands.write(keys)).status == 200
-    sources = [EventSource(server, f"together/{most_shared}/") for _ in range(3)]
-    told = [[] for _ in sources]
-    while not all(events and not events[-1]["more"] for events in told):
-        for source, events in zip(sources, told, strict=True):
+    sources = [EventSource(server, f"together/{max_shared}/") for _ in range(3)]
+    received = [[] for _ in sources]
+    while not all(events and not events[-1]["more"] for events in received):
+        for source, events in zip(sources, received, strict=True):
             if not events or events[-1]["more"]:
                 events.append(source.next())
-    for source, events in zip(sources, told, strict=True):
+    for source, events in zip(sources, received, strict=True):
         source.close()
         assert {entry["key"] for event in events for entry in event["puts"]} == {*keys}
         assert source.last_event_id == sources[0].last_event_id != ""
@@ -603,7 +603,7 @@ def test_excess_watches_and_connections_are_rejected_with_503(server, monkeypatc
         assert (refused.status, refused.headers["connection"]) == (503, "close")
         for one in idle:
             one.close()
-        eventually(lambda: ask(server, "GET", "/v1/keys").status == 200, "there is room again")
+        eventually(lambda: ask(server, "GET", "/v1/keys").status == 200, "a slot is free again")
     finally:
         for source in sources:
             source.close()
@@ -641,16 +641,19 @@ def test_client_that_stops_reading_is_disconnected(server, monkeypatch):
         request = b"GET /v1/keys/slow HTTP/1.1\r\nHost: localhost\r\n\r\n"
         sock.sendall(request * 20)
         eventually(
-            lambda: sock.getsockname() in {one.client for one in open_connections(server)}, "it is there"
+            lambda: sock.getsockname() in {one.client for one in open_connections(server)},
+            "the connection is accepted",
         )
         name = sock.getsockname()
-        eventually(lambda: name not in {one.client for one in open_connections(server)}, "it is cut off")
+        eventually(
+            lambda: name not in {one.client for one in open_connections(server)}, "the connection is closed"
+        )
 
 
 @pytest.mark.parametrize(
     ("request_line", "answer", "late"),
     [("GET /v1/keys", b" 200 ", b"\r\n"), ("PUT /v1/nothing", b" 404 ", b"the body")],
-    ids=["an empty line", "a body that was refused"],
+    ids=["an empty line", "a rejected body"],
 )
 def test_idle_client_is_disconnected_regardless_of_its_last_bytes(
     server, monkeypatch, request_line, answer, late
@@ -663,7 +666,7 @@ def test_idle_client_is_disconnected_regardless_of_its_last_bytes(
         sock.sendall(
             f"{request_line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n".encode()
         )
-        assert answer in whole_answer(sock)
+        assert answer in read_response(sock)
         with suppress(ConnectionError):  # on a slow machine the connection is already closed
             sock.sendall(late)
             while sock.recv(65536):
@@ -678,7 +681,7 @@ def test_accepted_sockets_disable_nagles_algorithm(server):
     """A body that waits for the ACK of the headers arrives 40 ms late."""
     host, port = server.clients.rsplit(":", 1)
     with socket.create_connection((host, int(port)), PATIENCE):
-        eventually(lambda: server._http.server_state.connections, "it is accepted")
+        eventually(lambda: server._http.server_state.connections, "the connection is accepted")
         for connection in [*server._http.server_state.connections]:
             accepted = connection.transport.get_extra_info("socket")
             assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)

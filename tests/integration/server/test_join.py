@@ -36,7 +36,8 @@ def test_server_joins_and_rejoins_with_and_without_its_disk(tmp_path, port):
         for home in (tmp_path, tmp_path, tmp_path / "new disk"):
             with member(home, "n2", where, own) as second:
                 eventually(
-                    lambda second=second: second.raft.status().configuration.is_voter("n2"), "it votes"
+                    lambda second=second: second.raft.status().configuration.is_voter("n2"),
+                    "the server is a voter",
                 )
                 assert ask(second, "GET", "/v1/keys/a").body == b"1"
                 assert ask(second, "PUT", "/v1/keys/b", b"2").status == 204
@@ -67,7 +68,9 @@ def test_joining_with_a_data_directory_of_another_cluster_is_reported(tmp_path, 
             config=config(1.0),
         )
         with again:
-            eventually(lambda: "of a cluster that does not include 'n2'" in caplog.text, "it says so")
+            eventually(
+                lambda: "of a cluster that does not include 'n2'" in caplog.text, "the problem is reported"
+            )
 
 
 def test_joining_with_a_duplicate_id_does_not_replace_the_member(tmp_path):
@@ -75,12 +78,15 @@ def test_joining_with_a_duplicate_id_does_not_replace_the_member(tmp_path):
     with running(tmp_path, 1) as (first,):
         second_at, third_at = free_ports(2)
         with member(tmp_path, "n2", first.clients, second_at) as second:
-            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
+            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
             before = second.raft.get_configuration().configuration
             for id in ("n2", "n1"):
                 with member(tmp_path / "third", id, first.clients, third_at) as third:
-                    said = f"{id!r} is already a member and is running at {before.find(id).address!r}"
-                    eventually(lambda said=said, third=third: said in str(third._not_joined), "it says so")
+                    message = f"{id!r} is already a member and is running at {before.find(id).address!r}"
+                    eventually(
+                        lambda message=message, third=third: message in str(third._not_joined),
+                        "the problem is reported",
+                    )
             assert first.raft.get_configuration().configuration == before
 
 
@@ -105,7 +111,9 @@ def test_joining_with_a_copied_id_and_address_does_not_remove_the_member(tmp_pat
             join=next(one.clients for one in servers if one is not first),
             config=config(1.0),
         ) as copy:
-            eventually(lambda: "If its command line was copied" in str(copy._not_joined), "it says so")
+            eventually(
+                lambda: "If its command line was copied" in str(copy._not_joined), "the problem is reported"
+            )
         assert first.raft.get_configuration().index == before.index
         assert first.raft.state.name != "SHUTDOWN"
 
@@ -125,14 +133,14 @@ def test_server_joins_over_tls_through_either_port(tmp_path, port):
             tls=tls,
             config=config(1.0),
         ) as second:
-            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
+            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
 
 
 def test_joining_through_the_client_port_leaves_no_grpc_connection_to_it(tmp_path, caplog):
     """The transport would reconnect forever and fill the other server's log with HTTP errors."""
     (own,) = free_ports(1)
     with running(tmp_path, 1) as (first,), member(tmp_path, "n2", first.clients, own) as second:
-        eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
+        eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
         assert first.clients not in second.raft._node.context.transport._peers
     assert "Invalid HTTP" not in caplog.text
 
@@ -142,7 +150,7 @@ def test_joining_through_an_unknown_host_name_reports_the_name(tmp_path, caplog)
     with running(tmp_path, 1) as (first,):
         name = first.clients.replace("127.0.0.1", "127.1")  # resolves to the loopback address
         with member(tmp_path, "n2", name, own) as second:
-            eventually(lambda: "failed to join" in str(second._not_joined), "it says so")
+            eventually(lambda: "failed to join" in str(second._not_joined), "the problem is reported")
             assert f"unknown host '{name}'" in second._not_joined
     assert "Invalid HTTP" not in caplog.text
 
@@ -151,10 +159,10 @@ def test_joining_through_a_port_that_needs_a_token_suggests_the_member_port(tmp_
     (own,) = free_ports(1)
     with running(tmp_path, 1, rights=rights(("ann", "admin"))) as (first,):
         with member(tmp_path, "n2", first.clients, own) as second:
-            eventually(lambda: "failed to join" in str(second._not_joined), "it says so")
+            eventually(lambda: "failed to join" in str(second._not_joined), "the problem is reported")
             assert "join through its member port" in second._not_joined
         with member(tmp_path, "n2", first.raft.status().address, own) as second:
-            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
+            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
 
 
 def test_joining_with_a_new_id_at_a_members_address_names_that_member(tmp_path):
@@ -162,9 +170,11 @@ def test_joining_with_a_new_id_at_a_members_address_names_that_member(tmp_path):
     with running(tmp_path, 2) as (first, _):
         where = first.raft.status().address
         with member(tmp_path, "4f2a", where, own) as second:
-            eventually(lambda: second.raft.status().configuration.is_voter("4f2a"), "it votes")
+            eventually(lambda: second.raft.status().configuration.is_voter("4f2a"), "the server is a voter")
         with member(tmp_path / "new", "c0ffee", where, own) as renamed:
-            eventually(lambda: "restart it with the id '4f2a'" in str(renamed._not_joined), "it says so")
+            eventually(
+                lambda: "restart it with the id '4f2a'" in str(renamed._not_joined), "the problem is reported"
+            )
             assert "call remove_server('4f2a') first" in str(renamed._not_joined)
 
 
@@ -173,9 +183,11 @@ def test_join_is_retried_after_an_unexpected_response(tmp_path):
         first.raft.answer_with(lambda question: b"5")
         (own,) = free_ports(1)
         with member(tmp_path, "n2", first.raft.status().address, own) as second:
-            eventually(lambda: "sent an unexpected response" in str(second._not_joined), "it says so")
+            eventually(
+                lambda: "sent an unexpected response" in str(second._not_joined), "the problem is reported"
+            )
             first.raft.answer_with(first._app.gateway._answer)
-            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it votes")
+            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
 
 
 def test_server_cannot_join_through_its_own_address(tmp_path):
@@ -194,14 +206,15 @@ def test_invalid_join_host_name_is_rejected_immediately(tmp_path):
 
 
 def test_server_waiting_to_join_reports_the_target_and_the_error(tmp_path):
-    nobody, own = free_ports(2)
-    with member(tmp_path, "n2", f"127.0.0.1:{nobody}", own) as server:
+    missing, own = free_ports(2)
+    with member(tmp_path, "n2", f"127.0.0.1:{missing}", own) as server:
 
         def wrong():
             return " ".join(ask(server, "GET", "/v1/status").json["wrong"])
 
         eventually(
-            lambda: f"n2: failed to join the cluster through 127.0.0.1:{nobody}: " in wrong(), "it says so"
+            lambda: f"n2: failed to join the cluster through 127.0.0.1:{missing}: " in wrong(),
+            "the problem is reported",
         )
         assert "bootstrap" not in wrong()
         for method, start in (
@@ -216,18 +229,18 @@ def test_server_waiting_to_join_reports_the_target_and_the_error(tmp_path):
 
 def test_membership_can_be_changed_through_any_member(tmp_path):
     with running(tmp_path, 2) as (first, second):
-        eventually(lambda: first.raft.leader_id and second.raft.leader_id, "both know their leader")
+        eventually(lambda: first.raft.leader_id and second.raft.leader_id, "both servers know the leader")
         follower = first if first.raft.leader_id != "n1" else second
         id, address = follower.raft.status().id, follower.raft.status().address
         assert ask(follower, "PUT", f"/v1/members/{id}?vote=false", address).status == 204
         members = {one["id"]: one["suffrage"] for one in ask(first, "GET", "/v1/members").json["members"]}
         assert members[id] == "nonvoter"
         leader = first.raft.leader_id
-        nobody = follower._app.gateway.change("add", "half a character \udc80", "127.0.0.1:1")
-        assert isinstance(nobody.exception(PATIENCE), ConfigError)
+        missing = follower._app.gateway.change("add", "half a character \udc80", "127.0.0.1:1")
+        assert isinstance(missing.exception(PATIENCE), ConfigError)
         assert ask(follower, "POST", f"/v1/members/{leader}/lead").status == 204  # already the leader
         assert ask(follower, "PUT", f"/v1/members/{id}", b"").status == 204
-        eventually(lambda: follower.raft.status().configuration.is_voter(id), "it votes again")
+        eventually(lambda: follower.raft.status().configuration.is_voter(id), "the server is a voter again")
 
 
 def test_the_released_names_are_aliases():
@@ -315,9 +328,9 @@ def test_empty_token_is_rejected_even_if_its_hash_is_listed(tmp_path, typed):
 
 @pytest.mark.parametrize("tokens", ["ann", [("ann", "read")], [("ann", "read", b"secret")]])
 def test_malformed_access_list_is_rejected_without_revealing_tokens(tokens):
-    with pytest.raises(ConfigError, match=r"\(name, rights, sha256 of the token\)") as refused:
+    with pytest.raises(ConfigError, match=r"\(name, rights, sha256 of the token\)") as raised:
         Rights(tokens)
-    assert "secret" not in str(refused.value)
+    assert "secret" not in str(raised.value)
 
 
 def test_token_file_is_parsed_or_rejected_with_a_reason(tmp_path):
@@ -350,9 +363,9 @@ def test_token_in_the_wrong_field_is_not_revealed(tmp_path, line):
     file = tmp_path / "tokens"
     file.write_text(f"# who may what\n{line}\n")
     for load in (lambda: Rights.load(file), lambda: Rights([line.split()])):
-        with pytest.raises(ConfigError) as refused:
+        with pytest.raises(ConfigError) as raised:
             load()
-        assert "secret" not in str(refused.value)
+        assert "secret" not in str(raised.value)
     with pytest.raises(ConfigError, match="line 2"):
         Rights.load(file)
 
@@ -367,15 +380,15 @@ def test_mutual_tls_rejects_clients_without_a_certificate(tmp_path):
         port = int(server.clients.rsplit(":", 1)[1])
         context = ssl.create_default_context(cafile=str(ca))
         context.check_hostname = False
-        stranger = HTTPSConnection("127.0.0.1", port, timeout=PATIENCE, context=context)
+        anonymous = HTTPSConnection("127.0.0.1", port, timeout=PATIENCE, context=context)
         with pytest.raises((ssl.SSLError, OSError)):
-            stranger.request("GET", "/v1/health")
-            stranger.getresponse()
+            anonymous.request("GET", "/v1/health")
+            anonymous.getresponse()
         context.load_cert_chain(str(own))
-        friend = HTTPSConnection("127.0.0.1", port, timeout=PATIENCE, context=context)
-        friend.request("GET", "/v1/ready")
-        assert friend.getresponse().status == 200
-        friend.close()
+        authenticated = HTTPSConnection("127.0.0.1", port, timeout=PATIENCE, context=context)
+        authenticated.request("GET", "/v1/ready")
+        assert authenticated.getresponse().status == 200
+        authenticated.close()
 
 
 def test_unsent_probe_does_not_count_as_proof_that_a_member_is_down(tmp_path, monkeypatch):
@@ -385,15 +398,18 @@ def test_unsent_probe_does_not_count_as_proof_that_a_member_is_down(tmp_path, mo
         leader, other, _ = sorted(
             (server.raft for server in servers), key=lambda raft: raft.status().id != leads
         )
-        eventually(lambda: getattr(leader.status().peers.get(other.status().id), "match", 0), "it follows")
+        eventually(
+            lambda: getattr(leader.status().peers.get(other.status().id), "match", 0),
+            "the follower is replicating",
+        )
         before = leader.get_configuration().index
 
-        def refuse(*args, **options):
+        def reject(*args, **options):
             future = RaftFuture(ThreadRuntime())
-            future.set_exception(NotDeliveredError("32 questions are under way"))
+            future.set_exception(NotDeliveredError("32 requests are in flight"))
             return future
 
-        monkeypatch.setattr(leader, "ask", refuse)
+        monkeypatch.setattr(leader, "ask", reject)
         future = TakingIn(leader, ThreadRuntime()).begin(other.status().id, "127.0.0.1:1")
 
         assert isinstance(future.exception(PATIENCE), NotAppliedError)

@@ -13,20 +13,20 @@ from tests.support.ports import free_ports
 from tests.support.threads import in_thread
 
 
-class Stuck(Store):
+class BlockingStore(Store):
     """A store that blocks in ``apply_batch`` until the test releases it."""
 
     def __init__(self):
         super().__init__()
-        self.may_go_on = Event()
+        self.proceed = Event()
 
     def apply_batch(self, logs):
-        self.may_go_on.wait(PATIENCE)
+        self.proceed.wait(PATIENCE)
         return super().apply_batch(logs)
 
 
 def test_write_is_rejected_immediately_when_the_queue_is_full(tmp_path):
-    store, members = Stuck(), {"n1": f"127.0.0.1:{free_ports(1)[0]}"}
+    store, members = BlockingStore(), {"n1": f"127.0.0.1:{free_ports(1)[0]}"}
     few = replace(config(1.0), max_proposals=1, max_uncommitted_entries=1)
     with Server(
         tmp_path,
@@ -37,7 +37,7 @@ def test_write_is_rejected_immediately_when_the_queue_is_full(tmp_path):
         fsm=store,
         config=few,
     ) as server:
-        eventually(lambda: server.raft.leader_id, "it leads")
+        eventually(lambda: server.raft.leader_id, "the server is the leader")
         answers = []
 
         def put(number):
@@ -45,9 +45,9 @@ def test_write_is_rejected_immediately_when_the_queue_is_full(tmp_path):
             answers.append((answer.status, answer.headers["retry-after"]))
 
         waiting = [in_thread(lambda number=number: put(number)) for number in range(6)]
-        eventually(lambda: answers, "one is refused while the others wait")
+        eventually(lambda: answers, "a write is rejected while the others wait")
         assert {*answers} == {(503, "1")}
-        store.may_go_on.set()
+        store.proceed.set()
         for joined in waiting:
             assert joined() is None
         done = [status for status, _ in answers if status == 204]

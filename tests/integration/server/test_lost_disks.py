@@ -26,7 +26,7 @@ def test_wiped_member_does_not_elect_a_leader_missing_acknowledged_writes(tmp_pa
         servers = {id: start(id) for id in ids}
         leader = servers["n1"].raft.wait_for_leader(30).id
         wiped, away = (id for id in ids if id != leader)
-        eventually(lambda: servers[away].raft.leader_id, "it knows its cluster")
+        eventually(lambda: servers[away].raft.leader_id, "the member knows the leader")
         servers[away].stop()
         assert ask(servers[leader], "PUT", "/v1/keys/a", b"acknowledged").status == 204
         servers[leader].stop()
@@ -40,9 +40,9 @@ def test_wiped_member_does_not_elect_a_leader_missing_acknowledged_writes(tmp_pa
                 other.raft.status().problems
             )
 
-        eventually(has_been_answered, "it stands for election")
+        eventually(has_been_answered, "the member campaigns")
         again = start(leader)
-        eventually(lambda: ask(again, "GET", "/v1/ready").status == 200, "somebody leads")
+        eventually(lambda: ask(again, "GET", "/v1/ready").status == 200, "a leader is elected")
         assert ask(again, "GET", "/v1/keys/a").body == b"acknowledged"
 
 
@@ -54,8 +54,8 @@ def test_wiped_member_of_a_two_voter_cluster_rejoins_and_catches_up(tmp_path):
         with Server(tmp_path / "n2", id="n2", address=members["n2"], bootstrap=members, **usual):
             first.raft.wait_for_leader(30)
             assert ask(first, "PUT", "/v1/keys/a", b"acknowledged").status == 204
-        eventually(lambda: first.raft.leader_id is None, "it cannot lead alone")
+        eventually(lambda: first.raft.leader_id is None, "the leader steps down")
         join = {"join": members["n1"], **usual}
         with Server(tmp_path / "new disk", id="n2", address=members["n2"], **join) as second:
-            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "it is back")
+            eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the member has rejoined")
             assert ask(second, "GET", "/v1/keys/a").body == b"acknowledged"

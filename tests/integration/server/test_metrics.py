@@ -26,7 +26,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
     with running(tmp_path_factory.mktemp("servers"), size=2) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 
@@ -62,7 +62,10 @@ def test_metrics_route_exports_every_declared_metric(servers):
     assert value(found, "pyraft_requests_total", route="/v1/keys/*", code="404") == 1
     assert value(found, "pyraft_request_seconds_count", route="/v1/keys/*") == 2
     (peer,) = [one.raft.status().id for one in servers if one is not leader]
-    eventually(lambda: value(samples(leader), "pyraft_peer_behind_entries", peer=peer) == 0, "it has all")
+    eventually(
+        lambda: value(samples(leader), "pyraft_peer_behind_entries", peer=peer) == 0,
+        "the follower has caught up",
+    )
 
 
 def test_retries_ended_sessions_and_restarted_watches_are_counted(servers):
@@ -76,7 +79,7 @@ def test_retries_ended_sessions_and_restarted_watches_are_counted(servers):
     lock = [pack([1, 1, 1, [commands.take("door", 1, b"me"), commands.take("door", 1, b"me, too")]])]
     for body in (*lock, *lock):
         assert ask(server, "POST", f"/v1/sessions/{session}", body).status == 200
-    eventually(lambda: grown("pyraft_commands_repeated_total") == 2, "it has applied them")
+    eventually(lambda: grown("pyraft_commands_repeated_total") == 2, "the duplicates are counted")
     assert [grown(f"pyraft_{name}") for name in ("sessions", "loans", "waiting_for_loans")] == [1, 1, 1]
     assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 204
     assert ask(server, "POST", "/v1/sessions?ttl=0.1").status == 200
@@ -88,9 +91,9 @@ def test_retries_ended_sessions_and_restarted_watches_are_counted(servers):
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as watch:
         # A cursor from another cluster.
         watch.sendall(b"GET /v1/watch?after=4711 HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        eventually(lambda: grown("pyraft_watches_restarted_total") == 1, "it got all anew")
+        eventually(lambda: grown("pyraft_watches_restarted_total") == 1, "the watch restarts with a snapshot")
         assert grown("pyraft_watchers") == 1
-    eventually(lambda: grown("pyraft_watchers") == 0, "it is gone")
+    eventually(lambda: grown("pyraft_watchers") == 0, "the watch is closed")
 
 
 def test_collector_histogram_matches_raft_metrics(servers):

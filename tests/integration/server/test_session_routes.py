@@ -22,7 +22,7 @@ from tests.support.http_clusters import ask, running
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
     with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 
@@ -35,8 +35,8 @@ def server(servers, request):
 def open_session(server, ttl=30):
     answer = ask(server, "POST", f"/v1/sessions?ttl={ttl}")
     assert answer.status == 200
-    version, session, most = unpack(answer.body)
-    assert (version, most > 1_000_000) == (1, True)
+    version, session, max_bytes = unpack(answer.body)
+    assert (version, max_bytes > 1_000_000) == (1, True)
     return session
 
 
@@ -74,10 +74,10 @@ def test_response_over_the_memory_budget_is_not_reported_as_a_rejection(server, 
     ask(server, "DELETE", "/v1/keys/budget")
     session = open_session(server)
     assert do(server, session, 1, 1, commands.stock("budget", bytes(100_000))).status == 200
-    order = pack([1, 2, 2, [commands.take("budget")]])
+    batch = pack([1, 2, 2, [commands.take("budget")]])
     monkeypatch.setattr(server._app, "_budget", Budget(1000))  # as if other requests held the rest
     assert ask(server, "POST", "/v1/keys/budget?add=5").body == b"5\n"
-    assert ask(server, "POST", f"/v1/sessions/{session}", order).status == 504
+    assert ask(server, "POST", f"/v1/sessions/{session}", batch).status == 504
     monkeypatch.undo()
     assert len(values(do(server, session, 2, 2, commands.take("budget")))[0][2]) == 100_000
 
@@ -86,7 +86,7 @@ def test_every_member_sends_the_leader_header(servers, server):
     leader = next(one for one in servers if one.raft.status().id == one.raft.leader_id)
     eventually(
         lambda: ask(server, "POST", "/v1/sessions/1").headers["pyraft-leader"] == leader.clients,
-        "it knows where the leader's clients go",
+        "the server knows the leader's client address",
     )
 
 
@@ -160,10 +160,10 @@ def test_notification_stream_reports_grants_and_session_end(server):
     name = f"news{first}"
     ((held, _, _, _),) = values(do(server, first, 1, 1, commands.take(name)))
     values(do(server, second, 1, 1, commands.stock(name, b"job")))
-    told = events(server, first)
+    stream = events(server, first)
     loans = []
     while not loans:
-        loans = next(told)["loans"]
+        loans = next(stream)["loans"]
     assert [(loan["shelf"], loan["ticket"], b64decode(loan["item"]), loan["attempt"]) for loan in loans] == [
         (name, held, b"job", 1)
     ]
@@ -171,8 +171,8 @@ def test_notification_stream_reports_grants_and_session_end(server):
     assert next(waits) == {"whole": True, "loans": []}
     values(do(server, second, 2, 2, commands.take(name)))
     assert ask(server, "DELETE", f"/v1/sessions/{first}").status == 204
-    assert next(told) == {"ended": True}
-    assert list(told) == []
+    assert next(stream) == {"ended": True}
+    assert list(stream) == []
     (loan,) = next(waits)["loans"]
     assert (loan["shelf"], loan["attempt"]) == (name, 2)
     waits.close()
@@ -240,7 +240,7 @@ def test_invalid_request_is_rejected_with_a_reason(server, status, method, path,
 def test_key_expires_after_its_ttl(server):
     assert ask(server, "PUT", "/v1/keys/short?ttl=0.3", b"1").status == 204
     assert ask(server, "PUT", "/v1/keys/long?ttl=60", b"1").status == 204
-    eventually(lambda: ask(server, "GET", "/v1/keys/short").status == 404, "its time is over")
+    eventually(lambda: ask(server, "GET", "/v1/keys/short").status == 404, "the key expires")
     assert ask(server, "GET", "/v1/keys/long").status == 200
 
 
@@ -262,7 +262,7 @@ class Accounts(Replicated):
 
 def test_commands_and_queries_of_a_replicated_class(tmp_path):
     with running(tmp_path, size=1, fsm=Accounts()) as (server,):
-        eventually(lambda: server.raft.leader_id, "it leads")
+        eventually(lambda: server.raft.leader_id, "the server is the leader")
         session = open_session(server)
         deposit = encode_call(Accounts.deposit, "ann", 5)
         assert values(do(server, session, 1, 1, deposit, deposit)) == [5, 10]
@@ -272,14 +272,14 @@ def test_commands_and_queries_of_a_replicated_class(tmp_path):
         assert ask(server, "GET", f"/v1/sessions/{session}/news").status == 501
 
 
-class Stuck(FSM):
+class BlockingFsm(FSM):
     """A state machine that blocks in ``apply`` until the test releases it."""
 
     def __init__(self):
-        self.may_go_on = Event()
+        self.proceed = Event()
 
     def apply(self, log):
-        self.may_go_on.wait(PATIENCE)
+        self.proceed.wait(PATIENCE)
         return len(log.data)
 
     def snapshot(self):
@@ -290,16 +290,16 @@ class Stuck(FSM):
 
 
 def test_slow_command_times_out_and_a_retry_returns_its_result(tmp_path):
-    fsm = Stuck()
+    fsm = BlockingFsm()
     with running(tmp_path, size=1, fsm=fsm) as (server,):
-        eventually(lambda: server.raft.leader_id, "it leads")
+        eventually(lambda: server.raft.leader_id, "the server is the leader")
         session = open_session(server)
         command = pack([1, 1, 1, [b"four"]])
         assert ask(server, "POST", f"/v1/sessions/{session}?timeout=0.1", command).status == 504
         assert ask(server, "POST", "/v1/apply?timeout=0.1", b"x").status == 504
         too_many = pack([1, 2, 1, [b""] * 1024])  # exceeds the limit together with the command in flight
         assert ask(server, "POST", f"/v1/sessions/{session}?timeout=1", too_many).status == 503
-        fsm.may_go_on.set()
+        fsm.proceed.set()
         assert values(ask(server, "POST", f"/v1/sessions/{session}", command)) == [4]
 
 
@@ -308,7 +308,7 @@ def test_read_only_token_cannot_open_a_session(tmp_path):
 
     digests = [(right, right, hashlib.sha256(right.encode()).hexdigest()) for right in ("read", "write")]
     with running(tmp_path, size=1, rights=Rights(digests)) as (server,):
-        eventually(lambda: server.raft.leader_id, "it leads")
+        eventually(lambda: server.raft.leader_id, "the server is the leader")
         reads = pack([1, 0.0, 0, [["get", "a"]]])
         for right, allowed in (("read", 403), ("write", 200)):
             asked = {"Authorization": f"Bearer {right}"}
@@ -319,7 +319,7 @@ def test_read_only_token_cannot_open_a_session(tmp_path):
 
 def test_sessions_beyond_the_limit_are_rejected(tmp_path):
     with running(tmp_path, size=1) as (server,):
-        eventually(lambda: server.raft.leader_id, "it leads")
+        eventually(lambda: server.raft.leader_id, "the server is the leader")
         from pyraft import Log
 
         server.raft.apply_log(Log(extensions=extensions.set_limit("sessions", 1))).result(PATIENCE)

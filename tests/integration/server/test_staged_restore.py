@@ -22,11 +22,11 @@ from tests.support.http_clusters import ask, running
 from tests.support.threads import in_thread
 
 
-class Trial:
+class FailingRestore:
     """A restore that the test pauses and then fails. The key is "old" in the backup and "new" on the server."""
 
     def __init__(self, server):
-        self.server, self.has_it, self.may_go_on = server, Event(), Event()
+        self.server, self.is_staged, self.proceed = server, Event(), Event()
         ask(server, "PUT", "/v1/keys/k", b"old")
         taken = server.raft.snapshot()
         self._meta = taken.result(PATIENCE)
@@ -44,32 +44,32 @@ class Trial:
 
     def begin(self):
         self._restored = self.server.raft.restore(self._meta, io.BytesIO(self._state))
-        assert self.has_it.wait(PATIENCE)
+        assert self.is_staged.wait(PATIENCE)
 
     def end(self):
-        self.may_go_on.set()
+        self.proceed.set()
         assert isinstance(self._restored.exception(PATIENCE), SnapshotFailedError)
 
 
 @pytest.fixture
-def trial(tmp_path, monkeypatch):
+def staged(tmp_path, monkeypatch):
     restore = Sessions.restore
 
-    def refuse_the_first(sessions, source):
+    def fail_first_restore(sessions, source):
         restore(sessions, source)
-        if not trial.has_it.is_set():
-            trial.has_it.set()
-            trial.may_go_on.wait(PATIENCE)
+        if not staged.is_staged.is_set():
+            staged.is_staged.set()
+            staged.proceed.wait(PATIENCE)
             raise ValueError("not this one")
 
-    monkeypatch.setattr(Sessions, "restore", refuse_the_first)
+    monkeypatch.setattr(Sessions, "restore", fail_first_restore)
     with running(tmp_path, size=1) as (server,):
-        trial = Trial(server)
-        yield trial
-        trial.may_go_on.set()
+        staged = FailingRestore(server)
+        yield staged
+        staged.proceed.set()
 
 
-def by_its_key(server):
+def by_key(server):
     return ask(server, "GET", "/v1/keys/k").body.decode()
 
 
@@ -82,65 +82,65 @@ def by_a_client(server):
         return client.get("k").result(PATIENCE).value.decode()
 
 
-@pytest.mark.parametrize("read", [by_its_key, in_a_list, by_a_client])
-def test_read_overtaken_by_a_staged_restore_is_retried(trial, read, monkeypatch):
+@pytest.mark.parametrize("read", [by_key, in_a_list, by_a_client])
+def test_read_overtaken_by_a_staged_restore_is_retried(staged, read, monkeypatch):
     refresh = Gateway.refresh
 
     def overtaken(gateway, max_age=0.0, timeout=10.0, *seen):
-        if trial.has_it.is_set():
-            trial.may_go_on.set()
+        if staged.is_staged.is_set():
+            staged.proceed.set()
         fresh = refresh(gateway, max_age, timeout, *seen)
-        if not trial.has_it.is_set():
-            eventually(fresh.done, "it is confirmed")
-            trial.begin()
+        if not staged.is_staged.is_set():
+            eventually(fresh.done, "the read is confirmed")
+            staged.begin()
         return fresh
 
     monkeypatch.setattr(Gateway, "refresh", overtaken)
 
-    assert read(trial.server) == "new"
-    trial.end()
+    assert read(staged.server) == "new"
+    staged.end()
 
 
-def test_read_that_times_out_during_a_restore_reports_the_reason(trial, monkeypatch):
-    fresh = trial.server._app.gateway.refresh()
+def test_read_that_times_out_during_a_restore_reports_the_reason(staged, monkeypatch):
+    fresh = staged.server._app.gateway.refresh()
     fresh.result(PATIENCE)
     monkeypatch.setattr(Gateway, "refresh", lambda *_: fresh)
     monkeypatch.setattr(Gateway, "epoch", property(lambda _: object()))
 
-    answer = ask(trial.server, "GET", "/v1/keys/k?timeout=0.01")
+    answer = ask(staged.server, "GET", "/v1/keys/k?timeout=0.01")
 
     assert answer.status == 503 and b"replaced" in answer.body
 
 
-def test_freshness_confirmed_before_a_staged_restore_does_not_carry_over(trial):
-    trial.server._app.gateway.refresh().result(PATIENCE)
-    trial.begin()
+def test_freshness_confirmed_before_a_staged_restore_does_not_carry_over(staged):
+    staged.server._app.gateway.refresh().result(PATIENCE)
+    staged.begin()
 
     with pytest.raises(ReadTimeoutError):
-        trial.server._app.gateway.refresh(max_age=3600.0, timeout=0.01).result(PATIENCE)
+        staged.server._app.gateway.refresh(max_age=3600.0, timeout=0.01).result(PATIENCE)
 
 
-def test_session_missing_from_a_staged_backup_is_not_reported_as_ended(trial, monkeypatch):
-    gateway, judged, is_alive = trial.server._app.gateway, Event(), Keeper.is_alive
+def test_session_missing_from_a_staged_backup_is_not_reported_as_ended(staged, monkeypatch):
+    gateway, checked, is_alive = staged.server._app.gateway, Event(), Keeper.is_alive
     session = gateway.open_session(3600.0).result(PATIENCE).id
     gateway.do(session).result(PATIENCE)
 
     def watched(*arguments):
         verdict = is_alive(*arguments)
-        judged.set()
+        checked.set()
         return verdict
 
     monkeypatch.setattr(Keeper, "is_alive", watched)
-    trial.begin()
+    staged.begin()
     heard = gateway.do(session, timeout=PATIENCE)
-    assert judged.wait(PATIENCE)
-    trial.end()
+    assert checked.wait(PATIENCE)
+    staged.end()
 
     assert heard.exception(PATIENCE) is None
 
 
-def test_expiry_in_flight_is_not_forgotten_during_a_slow_staged_restore(trial):
-    gateway = trial.server._app.gateway
+def test_expiry_in_flight_is_not_forgotten_during_a_slow_staged_restore(staged):
+    gateway = staged.server._app.gateway
     session, keeper = gateway.open_session(3600.0).result(PATIENCE).id, gateway._sessions._keeper
     gateway.do(session).result(PATIENCE)
     keeper._ending.add(session)
@@ -152,22 +152,22 @@ def test_expiry_in_flight_is_not_forgotten_during_a_slow_staged_restore(trial):
     assert keeper._ending == {session}
 
 
-def test_watch_does_not_see_a_staged_backup(trial, monkeypatch):
+def test_watch_does_not_see_a_staged_backup(staged, monkeypatch):
     """The client would otherwise resume from the backup's index and keep the backup's keys permanently."""
-    trial.take_a_later_backup()
-    told, has_all, asks = [], Contact.has_all, Event()
+    staged.take_a_later_backup()
+    received, has_all, asks = [], Contact.has_all, Event()
     monkeypatch.setattr(Contact, "has_all", lambda contact: (asks.set(), has_all(contact))[1])
-    host, port = trial.server.clients.rsplit(":", 1)
+    host, port = staged.server.clients.rsplit(":", 1)
     with closing(HTTPConnection(host, int(port), timeout=PATIENCE)) as connection:
         connection.request("GET", "/v1/watch")
         events = (json.loads(line[5:]) for line in connection.getresponse() if line.startswith(b"data:"))
         assert next(events)["puts"][0]["value"] == "new"
-        heard = in_thread(lambda: told.append(next(events)))
+        heard = in_thread(lambda: received.append(next(events)))
 
         asks.clear()
-        trial.begin()
-        eventually(lambda: told or asks.is_set(), "the watch has seen the backup")
-        trial.end()
+        staged.begin()
+        eventually(lambda: received or asks.is_set(), "the watch has seen the backup")
+        staged.end()
 
         assert heard() is None
-    assert told[0]["whole"] and told[0]["puts"][0]["value"] == "new"
+    assert received[0]["whole"] and received[0]["puts"][0]["value"] == "new"

@@ -17,9 +17,13 @@ def clusters(tmp_path):
         running(tmp_path / "staging", size=1) as staging,
     ):
         for servers, name in ((production, "production"), (staging, "staging")):
-            eventually(lambda servers=servers: all(one.raft.leader_id for one in servers), "somebody leads")
+            eventually(
+                lambda servers=servers: all(one.raft.leader_id for one in servers), "a leader is elected"
+            )
             assert ask(servers[0], "POST", "/v1/members/n1/lead").status == 204
-            eventually(lambda servers=servers: {one.raft.leader_id for one in servers} == {"n1"}, "n1 leads")
+            eventually(
+                lambda servers=servers: {one.raft.leader_id for one in servers} == {"n1"}, "n1 is the leader"
+            )
             assert ask(servers[0], "PUT", "/v1/keys/who", name.encode()).status == 204
         yield production, staging
 
@@ -44,10 +48,10 @@ def value_in(cluster):
 def test_restore_rejects_servers_from_different_clusters(clusters, restore):
     (first, second), (other,) = clusters
     for servers in ((second, other), (other, first), (first, other)):
-        places = [server.clients for server in servers]
-        said = restore(*places, code=2)
-        assert f"n1 at {places[1]} is not in the same cluster as " in said
-        assert "List members of only one cluster in --servers. Nothing was changed" in said
+        addresses = [server.clients for server in servers]
+        message = restore(*addresses, code=2)
+        assert f"n1 at {addresses[1]} is not in the same cluster as " in message
+        assert "List members of only one cluster in --servers. Nothing was changed" in message
     assert [value_in(cluster) for cluster in clusters] == [b"production", b"staging"]
 
 
@@ -57,7 +61,7 @@ def test_restore_through_a_tunnel_does_not_reach_a_local_cluster(clusters, resto
     gateway = first._app.gateway
     about = gateway._about
     monkeypatch.setattr(gateway, "_about", lambda: {**about(), "clients": other.clients})
-    said = restore(second.clients, code=2)
-    assert f"n1 at {other.clients} is not in the same cluster as n2" in said
+    message = restore(second.clients, code=2)
+    assert f"n1 at {other.clients} is not in the same cluster as n2" in message
     assert value_in(clusters[1]) == b"staging"
     restore(second.clients, first.clients, code=0)

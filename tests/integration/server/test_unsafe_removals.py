@@ -13,13 +13,16 @@ from tests.support.http_clusters import ask, running
 def one_is_down(tmp_path):
     """The leader, a running follower, and the id of the stopped follower."""
     with running(tmp_path) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "all know a leader")
+        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         by_id = {server.raft.status().id: server for server in servers}
         leader = by_id.pop(servers[0].raft.leader_id)
         (_, follower), (down, stopped) = by_id.items()
         stopped.stop()
-        patience = leader.raft.config.election_timeout
-        eventually(lambda: leader.raft.status().peers[down].last_contact > patience, "it is missed")
+        timeout = leader.raft.config.election_timeout
+        eventually(
+            lambda: leader.raft.status().peers[down].last_contact > timeout,
+            "the leader considers the follower unreachable",
+        )
         yield leader, follower, down
 
 
@@ -32,9 +35,9 @@ def test_removal_or_demotion_that_would_lose_quorum_is_rejected(one_is_down, cap
         return main(["members", *typed, "--servers", leader.clients, "--timeout", "0.5"])
 
     assert change(verb, id) == 3
-    said = capsys.readouterr().err
-    assert f"cannot {verb} voter {id}: the cluster would lose quorum" in said
-    assert f"unreachable: {down})" in said and f"`pyraft members remove {down}`" in said
+    message = capsys.readouterr().err
+    assert f"cannot {verb} voter {id}: the cluster would lose quorum" in message
+    assert f"unreachable: {down})" in message and f"`pyraft members remove {down}`" in message
     assert ask(follower, "PUT", "/v1/keys/colour", b"red").status == 204
 
     assert change("remove", down) == 0
@@ -61,10 +64,10 @@ def test_removal_succeeds_although_the_leaders_response_is_lost(tmp_path, monkey
 
         def lose(orders):
             answer_orders(orders).result()
-            raise ConnectionError("it broke")
+            raise ConnectionError("connection reset")
 
         monkeypatch.setattr(gateway, "_answer_orders", lose)
-        eventually(lambda: first.raft.leader_id == leads, "it knows who leads")
+        eventually(lambda: first.raft.leader_id == leads, "the follower knows the leader")
         id = second.raft.status().id
         assert main(["members", "remove", id, "--servers", first.clients]) == 0
         assert leader.raft.get_configuration().configuration.find(id) is None
@@ -72,7 +75,7 @@ def test_removal_succeeds_although_the_leaders_response_is_lost(tmp_path, monkey
 
 def test_last_voter_cannot_be_removed_or_demoted(tmp_path, capsys):
     with running(tmp_path, 1) as (alone,):
-        eventually(lambda: alone.raft.leader_id, "it leads")
+        eventually(lambda: alone.raft.leader_id, "the server is the leader")
         for verb in ("remove", "demote"):
             assert main(["members", verb, "n1", "--servers", alone.clients]) == 2
             assert "voter" in capsys.readouterr().err

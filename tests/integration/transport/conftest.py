@@ -30,7 +30,7 @@ def pytest_pyfunc_call(pyfuncitem):
     if pyfuncitem.path.name != "test_dead_connections.py" or sys.platform != "linux" or may_silence():
         return None
     if not may_have_own_network():
-        pytest.skip("this user may neither silence a connection nor make a network of its own")
+        pytest.skip("needs the privilege to drop packets or to create a network namespace")
     command = [
         *_UNSHARE,
         sys.executable,

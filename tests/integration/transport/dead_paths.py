@@ -13,7 +13,7 @@ import pytest
 _MIN_TTL, _MIN_HOP_COUNT = 21, 73  # from linux/in.h and linux/in6.h
 _LARGEST = 255
 
-linux_only = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the system does not say")
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux socket options")
 
 
 def swallow(address: str) -> int:

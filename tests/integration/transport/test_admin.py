@@ -23,7 +23,7 @@ from tests.support.clusters import Recorder, config, eventually
 RUNTIME = ThreadRuntime()
 
 
-class Controlled:
+class FakeRaft:
     """A fake Raft server that records its calls and lets the test complete their futures."""
 
     state = RaftState.CANDIDATE
@@ -32,20 +32,20 @@ class Controlled:
     last_contact = None
 
     def __init__(self):
-        self.asked = []
+        self.calls = []
         self.futures = []
         self.shut_down = threading.Event()
 
     def __getattr__(self, name):
         def ask(*arguments):
-            self.asked.append((name, *arguments))
+            self.calls.append((name, *arguments))
             self.futures.append(IndexFuture(RUNTIME) if "er" in name else RaftFuture(RUNTIME))
             return self.futures[-1]
 
         return ask
 
     def apply_log(self, log, timeout):
-        self.asked.append(("apply_log", log.data, log.extensions))
+        self.calls.append(("apply_log", log.data, log.extensions))
         self.futures.append(ApplyFuture(RUNTIME))
         return self.futures[-1]
 
@@ -85,7 +85,7 @@ class Client:
         return self("Await", future, pb.AwaitResponse, timeout)
 
 
-class Deaf:
+class NullHandler:
     def receive(self, rpc):
         pass
 
@@ -97,7 +97,7 @@ def controlled(raft, **options):
     try:
         if raft is not None:
             transport.attach(raft)
-        transport.serve(Deaf())
+        transport.serve(NullHandler())
         yield client
     finally:
         client.channel.close()
@@ -106,7 +106,7 @@ def controlled(raft, **options):
 
 @pytest.fixture
 def raft():
-    return Controlled()
+    return FakeRaft()
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ def client(raft):
 
 
 @pytest.mark.parametrize(
-    ("name", "request_bytes", "asked"),
+    ("name", "request_bytes", "calls"),
     [
         ("AddVoter", b"\x0a\x02n4\x12\x03d:4\x18\x96\x01", ("add_voter", "n4", "d:4", 150)),
         ("AddNonvoter", b"\x0a\x02n4\x12\x03d:4", ("add_nonvoter", "n4", "d:4", 0)),
@@ -130,10 +130,10 @@ def client(raft):
         ("LeadershipTransferToServer", b"\x0a\x02n4\x12\x03d:4", ("leadership_transfer", "n4", "d:4")),
     ],
 )
-def test_asynchronous_operation_starts_and_returns_a_token(raft, client, name, request_bytes, asked):
+def test_asynchronous_operation_starts_and_returns_a_token(raft, client, name, request_bytes, calls):
     token = client.channel.unary_unary(f"/RaftAdmin/{name}")(request_bytes, timeout=20)
 
-    assert raft.asked[0][: len(asked)] == asked
+    assert raft.calls[0][: len(calls)] == calls
     assert token[:2] == b"\x0a\x28" and len(token) == 42
     raft.futures[0].try_set_result(None)
     assert client.wait_for(pb.Future.FromString(token)).error == ""
@@ -143,8 +143,8 @@ def test_callers_deadline_becomes_the_timeout_of_a_membership_change(raft, clien
     client("AddVoter", pb.AddRequest(id="n4", address="d:4"), timeout=None)
     client("AddVoter", pb.AddRequest(id="n4", address="d:4"), timeout=30)
 
-    assert raft.asked[0][-1] is None
-    assert 0 < raft.asked[1][-1] <= 31
+    assert raft.calls[0][-1] is None
+    assert 0 < raft.calls[1][-1] <= 31
 
 
 def test_status_queries_respond_immediately(raft, client):
@@ -201,10 +201,10 @@ def test_immediately_rejected_operation_returns_no_token(raft, client):
 
     raft.add_voter = refuse
 
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as raised:
         client("AddVoter", pb.AddRequest(id="n4"))
 
-    assert (refused.value.code(), refused.value.details()) == (
+    assert (raised.value.code(), raised.value.details()) == (
         grpc.StatusCode.UNKNOWN,
         "add_voter: address='' is empty",
     )
@@ -261,7 +261,7 @@ def test_canceled_await_calls_free_their_slots(raft, client, monkeypatch):
     token = client("Barrier")
     waiting = [client.begin("Await", token, pb.AwaitResponse, timeout=None) for _ in range(2)]
 
-    def is_refused():
+    def is_rejected():
         try:
             client("Leader", reply=pb.LeaderResponse)
         except grpc.RpcError as error:
@@ -269,10 +269,10 @@ def test_canceled_await_calls_free_their_slots(raft, client, monkeypatch):
             return True
         return False
 
-    eventually(is_refused, "both wait")
+    eventually(is_rejected, "both calls are pending")
     for call in waiting:
         call.cancel()
-    eventually(lambda: not is_refused(), "those who have gone make room")
+    eventually(lambda: not is_rejected(), "the canceled calls free their slots")
 
 
 def test_shutdown_responds_before_the_connection_closes(raft, client, monkeypatch):
@@ -293,13 +293,13 @@ def test_shutdown_does_not_wait_for_a_disconnected_client(raft, client, monkeypa
 
 
 def test_admin_service_needs_admin_flag_and_an_attached_server(raft):
-    with controlled(raft, admin=False) as client, pytest.raises(grpc.RpcError) as refused:
+    with controlled(raft, admin=False) as client, pytest.raises(grpc.RpcError) as raised:
         client("Leader", reply=pb.LeaderResponse)
-    assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
+    assert raised.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
-    with controlled(None) as client, pytest.raises(grpc.RpcError) as refused:
+    with controlled(None) as client, pytest.raises(grpc.RpcError) as raised:
         client("Shutdown")
-    assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 def test_closing_the_transport_fails_pending_await_calls(raft):
@@ -319,7 +319,7 @@ def test_admin_service_controls_and_shuts_down_a_real_server():
     try:
         raft.start()
         raft.bootstrap_cluster(Configuration.of_voters({"n1": address})).result(20)
-        eventually(lambda: raft.state is RaftState.LEADER, "it leads")
+        eventually(lambda: raft.state is RaftState.LEADER, "the server is the leader")
         for name, request in [
             ("ApplyLog", pb.ApplyLogRequest(data=b"x")),
             ("Barrier", None),
@@ -379,13 +379,13 @@ def test_health_watchers_are_limited_and_canceling_frees_a_slot(raft, client, mo
         next(health(client, "Watch"))
     watching[0].cancel()
 
-    def is_let_in():
+    def is_accepted():
         try:
             return next(health(client, "Watch")) == NOT_SERVING
         except grpc.RpcError:
             return False
 
-    eventually(is_let_in, "there is room again")
+    eventually(is_accepted, "a slot is free again")
 
 
 def test_closing_the_transport_ends_health_watches(raft):
@@ -397,6 +397,6 @@ def test_closing_the_transport_ends_health_watches(raft):
 
 
 def test_health_service_is_disabled_without_admin(raft):
-    with controlled(raft, admin=False) as client, pytest.raises(grpc.RpcError) as refused:
+    with controlled(raft, admin=False) as client, pytest.raises(grpc.RpcError) as raised:
         health(client, "Check")
-    assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
+    assert raised.value.code() is grpc.StatusCode.UNIMPLEMENTED

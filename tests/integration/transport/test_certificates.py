@@ -30,7 +30,7 @@ def in_folder(home, name, days=2):
     return Tls.from_files(*(folder / file for file in FILES))
 
 
-class Later(ThreadRuntime):
+class FastForwardRuntime(ThreadRuntime):
     """A runtime whose clocks run ``ahead`` seconds ahead."""
 
     ahead = 0.0
@@ -42,16 +42,16 @@ class Later(ThreadRuntime):
         return super().now() + self.ahead
 
 
-@pytest.mark.parametrize(("days", "quiet", "told"), [(90, 60, 70), (2, 1, 1.6)])
-def test_expiry_is_reported_in_advance_with_file_and_date(tmp_path, days, quiet, told):
+@pytest.mark.parametrize(("days", "quiet", "warned"), [(90, 60, 70), (2, 1, 1.6)])
+def test_expiry_is_reported_in_advance_with_file_and_date(tmp_path, days, quiet, warned):
     tls = in_folder(tmp_path, "a", days)
-    runtime = Later()
+    runtime = FastForwardRuntime()
     certificates = Certificates(runtime, tls)
     assert certificates.problems() == ()
     runtime.ahead = quiet * DAY
     assert certificates.problems() == ()
 
-    runtime.ahead = told * DAY
+    runtime.ahead = warned * DAY
     problems = certificates.problems()
 
     ends = time.strftime("%Y-%m-%d", time.gmtime(time.time() + days * DAY))
@@ -73,10 +73,10 @@ class Echo:
 def test_both_sides_reload_certificates_without_a_restart(make, tmp_path, monkeypatch):
     monkeypatch.setattr("pyraft.transport.tls._LOOK_AGAIN", 0.0)
     monkeypatch.setattr("pyraft.transport.tls._LOOK_EVERY", 0.0)
-    tls, renewed, stranger = (in_folder(tmp_path, name) for name in ("old", "new", "stranger"))
+    tls, renewed, untrusted = (in_folder(tmp_path, name) for name in ("old", "new", "stranger"))
     here, there = (make("127.0.0.1:0", tls=tls) for _ in range(2))
     client = make("127.0.0.1:0", tls=renewed)
-    foreign = make("127.0.0.1:0", tls=stranger)
+    foreign = make("127.0.0.1:0", tls=untrusted)
     peer = Server("b", there.local_address)
     request = AppendEntriesRequest(RpcHeader("a", "a"), 1)
     try:
@@ -98,8 +98,8 @@ def test_both_sides_reload_certificates_without_a_restart(make, tmp_path, monkey
             except TransportError:
                 return False
 
-        eventually(lambda: answers(client), "who has the new certificates is let in")
-        eventually(lambda: answers(here), "and the other one shows them, too")
+        eventually(lambda: answers(client), "the new certificates are accepted")
+        eventually(lambda: answers(here), "the other side presents the new certificates")
         assert not answers(foreign)
     finally:
         for transport in (here, there, client, foreign):
@@ -127,17 +127,17 @@ def no_folder_for_temporary_files():
         tempfile.tempdir = before
 
 
-@pytest.mark.parametrize("trouble", [no_file_can_be_opened, no_folder_for_temporary_files])
-def test_unreadable_certificate_files_are_reloaded_once_readable(tmp_path, trouble):
+@pytest.mark.parametrize("fault", [no_file_can_be_opened, no_folder_for_temporary_files])
+def test_unreadable_certificate_files_are_reloaded_once_readable(tmp_path, fault):
     """An operator may ``chown`` a key after copying it, which changes neither its size nor its mtime."""
     tls, renewed = in_folder(tmp_path, "old"), in_folder(tmp_path, "new")
-    runtime = Later()
+    runtime = FastForwardRuntime()
     certificates = Certificates(runtime, tls)
     for new, old in zip(renewed.files, tls.files, strict=True):
         shutil.copy(new, old)
 
     runtime.ahead = 10
-    with trouble():
+    with fault():
         assert certificates.current() is tls
     assert "the old ones remain in use" in certificates.problems()[0]
 
@@ -160,7 +160,7 @@ def test_server_warns_at_startup_about_a_certificate_that_expires_soon(tmp_path,
 
     with Secured(["n1"]) as cluster:
         raft = cluster.start().members["n1"].raft
-        eventually(lambda: str(tls.files[0]) in caplog.text, "it says so")
+        eventually(lambda: str(tls.files[0]) in caplog.text, "the problem is reported")
         assert str(tls.files[0]) in raft.status().problems[0]
 
 

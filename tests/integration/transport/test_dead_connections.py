@@ -34,7 +34,7 @@ from tests.integration.transport.dead_paths import linux_only, swallow, swallow_
 
 HEADER = RpcHeader("a", "10.0.0.1:7000")
 MEMBERS = Configuration.of_voters({"a": "10.0.0.1:7000", "b": "10.0.0.2:7000"})
-ANSWER = InstallSnapshotResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
+RESPONSE = InstallSnapshotResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
 GRANTED = RequestVoteResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
 SOON = 1.0
 QUIET = 0.7
@@ -43,13 +43,13 @@ QUIET = 0.7
 pytestmark = linux_only
 
 
-class Receiving:
+class SnapshotHandler:
     """A snapshot handler that waits for ``proceed`` before reading and for ``answer`` before responding."""
 
     def __init__(self):
-        self.began, self.has_it = threading.Event(), threading.Event()
-        self.go_on, self.answer = threading.Event(), threading.Event()
-        self.go_on.set()
+        self.began, self.received = threading.Event(), threading.Event()
+        self.proceed, self.answer = threading.Event(), threading.Event()
+        self.proceed.set()
         self.answer.set()
 
     def receive(self, rpc):
@@ -57,31 +57,31 @@ class Receiving:
 
     def receive_snapshot(self, request, source):
         self.began.set()
-        self.go_on.wait(60)
+        self.proceed.wait(60)
         while source.read(1 << 20):
             pass
-        self.has_it.set()
+        self.received.set()
         self.answer.wait(60)
-        return ANSWER
+        return RESPONSE
 
 
-class Held(io.BytesIO):
+class BlockingSource(io.BytesIO):
     """A source that returns its first byte and then blocks until the test releases it."""
 
     def __init__(self, data):
         super().__init__(data)
-        self.let_go = threading.Event()
+        self.released = threading.Event()
 
     def read(self, size=-1):
         if self.tell():
-            self.let_go.wait(60)
+            self.released.wait(60)
             return super().read(size)
         return super().read(1)
 
 
 @pytest.fixture
 def handler():
-    return Receiving()
+    return SnapshotHandler()
 
 
 @pytest.fixture(params=[TcpTransport, GrpcTransport])
@@ -97,7 +97,7 @@ def pair(request, handler, monkeypatch):
     with closing(request.param("127.0.0.1:0")) as sender, closing(request.param("127.0.0.1:0")) as receiver:
         receiver.serve(handler)
         yield sender, receiver.local_address
-        handler.go_on.set()  # otherwise close() would wait for the handler
+        handler.proceed.set()  # otherwise close() would wait for the handler
         handler.answer.set()
 
 
@@ -118,13 +118,13 @@ def send(pair, source, size):
 
 
 def test_dead_connection_is_detected_during_the_transfer(pair, handler):
-    source = Held(b"x" * 1000)
+    source = BlockingSource(b"x" * 1000)
     outcome = send(pair, source, 1000)
     assert handler.began.wait(10)
     time.sleep(QUIET)
     assert swallow(pair[1])
 
-    source.let_go.set()
+    source.released.set()
 
     assert isinstance(outcome.get(timeout=30), TransportError)
 
@@ -132,7 +132,7 @@ def test_dead_connection_is_detected_during_the_transfer(pair, handler):
 def test_dead_connection_is_detected_after_the_last_byte(pair, handler):
     handler.answer.clear()
     outcome = send(pair, io.BytesIO(b"x" * 1000), 1000)
-    assert handler.has_it.wait(10)
+    assert handler.received.wait(10)
     time.sleep(QUIET)
 
     assert swallow(pair[1])
@@ -142,15 +142,15 @@ def test_dead_connection_is_detected_after_the_last_byte(pair, handler):
 
 def test_slow_receiver_is_not_considered_dead(pair, handler):
     size = 3_000_000  # more than the socket buffers hold
-    handler.go_on.clear()
+    handler.proceed.clear()
     handler.answer.clear()
     outcome = send(pair, io.BytesIO(b"x" * size), size)
     time.sleep(1.5 * SOON)
-    handler.go_on.set()
+    handler.proceed.set()
     time.sleep(1.5 * SOON)
     handler.answer.set()
 
-    assert outcome.get(timeout=30) == ANSWER
+    assert outcome.get(timeout=30) == RESPONSE
 
 
 def test_timeouts_on_another_connection_do_not_abort_the_snapshot(pair, handler, monkeypatch):
@@ -160,7 +160,7 @@ def test_timeouts_on_another_connection_do_not_abort_the_snapshot(pair, handler,
     peer, vote = Server("b", address), RequestVoteRequest(HEADER, 7, 3, 2)
     assert sender.call(peer, vote, 10) == GRANTED
     assert swallow(address)
-    source = Held(b"x" * 1000)
+    source = BlockingSource(b"x" * 1000)
     outcome = send(pair, source, 1000)
     assert handler.began.wait(10)
 
@@ -169,8 +169,8 @@ def test_timeouts_on_another_connection_do_not_abort_the_snapshot(pair, handler,
             sender.call(peer, vote, 0.1)
     assert sender.call(peer, vote, 10) == GRANTED
 
-    source.let_go.set()
-    assert outcome.get(timeout=30) == ANSWER
+    source.released.set()
+    assert outcome.get(timeout=30) == RESPONSE
 
 
 @pytest.mark.parametrize(
@@ -202,7 +202,7 @@ def connected():
 def eventually(condition, seconds=20.0):
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "not in time"
+        assert time.monotonic() < deadline, "timed out"
         time.sleep(0.002)
 
 

@@ -44,10 +44,10 @@ class Listener:
 GARBAGE = os.urandom(10_000)
 BAD_PEERS = {
     "an unresolvable name": lambda: "no-such-host.invalid:7000",
-    "nobody there": lambda: "127.0.0.1:1",
-    "one that speaks garbage": lambda: Listener(GARBAGE),
-    "one that speaks another protocol": lambda: Listener(b"220 mail.test ESMTP ready\r\n"),
-    "one that never answers": lambda: Listener(b""),
+    "a closed port": lambda: "127.0.0.1:1",
+    "a peer that sends garbage": lambda: Listener(GARBAGE),
+    "a peer with another protocol": lambda: Listener(b"220 mail.test ESMTP ready\r\n"),
+    "a peer that never responds": lambda: Listener(b""),
 }
 
 
@@ -63,13 +63,13 @@ def test_quorum_keeps_working_and_logs_the_faulty_peer(kind, caplog):
             leader = cluster.leader(among=["n1", "n2"])
             before = threading.active_count()
             cluster.write(20, among=["n1", "n2"])
-            eventually(lambda: "failed to reach peer=n3" in caplog.text, "the log says who is missing")
+            eventually(lambda: "failed to reach peer=n3" in caplog.text, "the unreachable peer is logged")
             cluster.check_nothing_lost("n1", "n2")
 
             assert leader.raft.failure is None
             # Retries must neither flood the log nor leak threads.
             failures = caplog.text.count("failed to reach peer=n3")
-            assert failures <= 4, "once per spell, not per try"
+            assert failures <= 4, "expected one log line per outage, not per attempt"
             assert threading.active_count() <= before + 10
         if not isinstance(bad, str):
             bad.close()
@@ -87,7 +87,7 @@ def test_server_at_another_members_address_cannot_vote_for_that_member(caplog):
         caplog.clear()
         cluster.start()  # each server now listens at another member's address
 
-        eventually(lambda: "expected n3 at " in caplog.text, "the log says who answers there")
+        eventually(lambda: "expected n3 at " in caplog.text, "the id mismatch is logged")
         assert RaftState.LEADER not in {member.raft.state for member in cluster.members.values()}
         assert {member.raft.term for member in cluster.members.values()} <= {1, 2}, "pre-votes fail, too"
 
@@ -110,7 +110,7 @@ def test_bootstrapping_server_logs_which_peers_it_is_waiting_for(tmp_path, caplo
             cluster.members["n1"].raft.wait_for_leader(timeout=0.01)
 
 
-ADDRESSED_TO_A_PORT = {
+GARBAGE_REQUESTS = {
     "random bytes": GARBAGE,
     "an HTTP/1.1 request": b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
     "an HTTP/2 preface, then garbage": b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + GARBAGE,
@@ -128,7 +128,7 @@ def test_garbage_on_the_member_port_does_not_disrupt_the_cluster():
         sockets = []
         for member in cluster.members.values():
             host, port = member.address.split(":")
-            for garbage in ADDRESSED_TO_A_PORT.values():
+            for garbage in GARBAGE_REQUESTS.values():
                 one = socket.create_connection((host, int(port)), timeout=PATIENCE)
                 one.sendall(garbage)
                 sockets.append(one)
@@ -155,7 +155,7 @@ METHODS = [
 @pytest.mark.parametrize(
     "payload",
     [b"", b"\xff" * 50, GARBAGE, b"\x0a\xff\xff\xff\xff\x0f", b"\x32\x05\xff\xff\xff\xff\xff"],
-    ids=["empty", "ones", "random", "a length beyond the end", "an entry that is none"],
+    ids=["empty", "ones", "random", "a length beyond the end", "an invalid entry"],
 )
 def test_garbage_grpc_payload_does_not_hang_or_disrupt_the_cluster(payload):
     with leaves_no_thread(), Cluster(settings=config(0.5), over_grpc=True) as cluster:

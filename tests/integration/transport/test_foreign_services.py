@@ -40,7 +40,7 @@ def proxy():
 
 
 @contextmanager
-def other_program():
+def other_grpc_server():
     """Run a gRPC server without any pyraft service. Yield the address and a call counter."""
     calls = []
 
@@ -57,10 +57,10 @@ def other_program():
         server.stop(None).wait(PATIENCE)
 
 
-@pytest.mark.parametrize(("transport", "stranger"), [("over_tcp", proxy), ("over_grpc", other_program)])
-def test_foreign_service_does_not_grant_a_pre_vote(transport, stranger):
+@pytest.mark.parametrize(("transport", "service"), [("over_tcp", proxy), ("over_grpc", other_grpc_server)])
+def test_foreign_service_does_not_grant_a_pre_vote(transport, service):
     with (
-        stranger() as (address, calls),
+        service() as (address, calls),
         Cluster(["n1"], settings=config(0.1), **{transport: True}) as cluster,
     ):
         cluster.members["n2"] = Member("n2", address)
@@ -68,21 +68,21 @@ def test_foreign_service_does_not_grant_a_pre_vote(transport, stranger):
         raft = cluster.members["n1"].raft
         before = raft.term
 
-        eventually(lambda: calls() >= 12, "it has been asked several times")
+        eventually(lambda: calls() >= 12, "the service has received several calls")
 
         assert raft.term == before
 
 
-@pytest.mark.parametrize(("transport", "stranger"), [("over_tcp", proxy), ("over_grpc", other_program)])
-def test_read_waits_for_a_new_leader_if_a_foreign_service_has_the_old_port(transport, stranger):
+@pytest.mark.parametrize(("transport", "service"), [("over_tcp", proxy), ("over_grpc", other_grpc_server)])
+def test_read_waits_for_a_new_leader_if_a_foreign_service_has_the_old_port(transport, service):
     with (
-        stranger() as (address, calls),
+        service() as (address, calls),
         Cluster(["n1"], settings=config(20.0), **{transport: True}) as cluster,
     ):
         cluster.members["n2"] = Member("n2", address)
         cluster.start("n1")
         raft = cluster.members["n1"].raft
-        kind = TcpTransport if stranger is proxy else GrpcTransport
+        kind = TcpTransport if service is proxy else GrpcTransport
         with closing(kind("127.0.0.1:0")) as leader:  # the leader sends one heartbeat and stops
             heartbeat = AppendEntriesRequest(RpcHeader("n2", address), raft.term + 1)
             leader.call(Server("n1", cluster.members["n1"].address), heartbeat, PATIENCE)

@@ -23,7 +23,7 @@ from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import server as grpc_server
 
 HEADER = RpcHeader("a", "10.0.0.1:7000")
-ANSWER = InstallSnapshotResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
+RESPONSE = InstallSnapshotResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
 MEMBERS = Configuration.of_voters({"a": "10.0.0.1:7000", "b": "10.0.0.2:7000"})
 ENDLESS = 2**50
 
@@ -44,16 +44,16 @@ class Storing:
 
     def __init__(self, reads=10**9):
         self.began, self.outcomes = SimpleQueue(), SimpleQueue()
-        self.go_on = threading.Event()
-        self.go_on.set()
+        self.proceed = threading.Event()
+        self.proceed.set()
         self.reads = reads
 
     def receive(self, rpc):
-        rpc.respond(TransportError("nothing else was expected"))
+        rpc.respond(TransportError("unexpected request"))
 
     def receive_snapshot(self, request, source):
         self.began.put(request)
-        self.go_on.wait(10)
+        self.proceed.wait(10)
         data = bytearray()
         try:
             for _ in range(self.reads):
@@ -65,7 +65,7 @@ class Storing:
             self.outcomes.put(error)
             raise
         self.outcomes.put(bytes(data))
-        return ANSWER
+        return RESPONSE
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ def make():
 def handler():
     handler = Storing()
     yield handler
-    handler.go_on.set()
+    handler.proceed.set()
 
 
 def announce(size, header=HEADER):
@@ -133,7 +133,7 @@ def upload(server, messages):
 def test_snapshot_stream_from_a_go_server_is_accepted(make, handler):
     data = os.urandom(100_000)
     chunks = [grpc_codec.encode_snapshot_chunk(data[at : at + 16_384]) for at in range(0, len(data), 16_384)]
-    assert upload(make(handler), [first(len(data)), *chunks]) == ANSWER
+    assert upload(make(handler), [first(len(data)), *chunks]) == RESPONSE
     assert handler.began.get(timeout=10) == announce(len(data))
     assert handler.outcomes.get(timeout=10) == data
 
@@ -144,9 +144,9 @@ def test_data_in_the_first_message_is_part_of_the_snapshot(make, handler):
         first(5) + grpc_codec.encode_snapshot_chunk(b"abc"),
         grpc_codec.encode_snapshot_chunk(b"de"),
     ]
-    assert upload(server, messages) == ANSWER
+    assert upload(server, messages) == RESPONSE
     assert handler.outcomes.get(timeout=10) == b"abcde"
-    assert upload(server, [first(3) + grpc_codec.encode_snapshot_chunk(b"abc")]) == ANSWER
+    assert upload(server, [first(3) + grpc_codec.encode_snapshot_chunk(b"abc")]) == RESPONSE
     assert handler.outcomes.get(timeout=10) == b"abc"
 
 
@@ -197,13 +197,13 @@ def test_early_response_to_a_go_sender_waits_for_the_end_of_the_stream(make):
             sent.append(number)
             yield grpc_codec.encode_snapshot_chunk(bytes(65536))
 
-    assert upload(make(handler), messages()) == ANSWER
+    assert upload(make(handler), messages()) == RESPONSE
     assert len(sent) == 200
 
 
 def test_pyraft_sender_receives_an_early_response_immediately(make):
     source = Zeros()
-    assert send(make(), make(Storing(reads=1)).local_address, ENDLESS, source) == ANSWER
+    assert send(make(), make(Storing(reads=1)).local_address, ENDLESS, source) == RESPONSE
 
 
 def test_unexpected_handler_exception_is_returned_and_logged(make, caplog):
@@ -251,7 +251,7 @@ def test_stream_without_a_first_message_is_evicted_at_the_limit(make, handler, m
         while not len(server._snapshots):
             assert time.monotonic() < deadline
             time.sleep(0.002)
-        assert send(make(), server.local_address, 5, Zeros()) == ANSWER
+        assert send(make(), server.local_address, 5, Zeros()) == RESPONSE
         assert isinstance(call.exception(timeout=10), grpc.RpcError)
         never.set()
 
@@ -262,7 +262,7 @@ def test_newer_snapshot_from_the_same_sender_replaces_the_older(make, handler):
     older = soon(lambda: send(client, server.local_address, ENDLESS, Zeros()))
     handler.began.get(timeout=10)
     newer = make()
-    assert send(newer, server.local_address, 5, Zeros()) == ANSWER
+    assert send(newer, server.local_address, 5, Zeros()) == RESPONSE
     assert isinstance(older.get(timeout=10), TransportError)
     outcomes = [handler.outcomes.get(timeout=10) for _ in range(2)]
     assert bytes(5) in outcomes
@@ -359,7 +359,7 @@ def test_snapshot_fails_immediately_when_the_sender_is_killed(make, child, handl
     assert isinstance(handler.outcomes.get(timeout=10), TransportError)
 
 
-@pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="asks Linux how much memory was used")
+@pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="needs /proc to measure memory")
 def test_large_snapshot_uses_bounded_memory(child):
     process = child("""
 server, client = GrpcTransport("127.0.0.1:0"), GrpcTransport("127.0.0.1:0")

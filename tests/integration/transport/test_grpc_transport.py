@@ -67,7 +67,7 @@ def append(number, header=HEADER, size=1):
 def eventually(condition, seconds=10.0):
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "not in time"
+        assert time.monotonic() < deadline, "timed out"
         time.sleep(0.002)
 
 
@@ -96,13 +96,13 @@ def peer_of(transport):
 
 def test_port_in_use_fails_immediately_with_advice(make):
     taken = make().local_address
-    with pytest.raises(TransportError) as refused:
+    with pytest.raises(TransportError) as raised:
         GrpcTransport(taken)
-    text = str(refused.value)
+    text = str(raised.value)
     assert taken in text
     assert "in use" in text
     assert f"ss -ltnp 'sport = :{taken.rpartition(':')[2]}'" in text
-    assert refused.value.__cause__ is not None
+    assert raised.value.__cause__ is not None
 
 
 def test_close_frees_the_port_whether_or_not_serving(make):
@@ -143,7 +143,7 @@ def test_call_over_ipv6():
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))
     except OSError:
-        pytest.skip("no IPv6 here")
+        pytest.skip("IPv6 is not available")
     with closing(GrpcTransport("[::1]:0")) as server, closing(GrpcTransport("[::1]:0")) as client:
         server.serve(Answering())
         assert client.call(peer_of(server), VOTE, 10) == GRANTED
@@ -322,12 +322,12 @@ def test_server_survives_garbage_on_its_port(make):
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + rng.randbytes(512),
         b"",
     ):
-        with socket.create_connection((host, int(port)), timeout=10) as stranger:
-            stranger.settimeout(10)
+        with socket.create_connection((host, int(port)), timeout=10) as remote:
+            remote.settimeout(10)
             with suppress(OSError):
-                stranger.sendall(garbage)
-                stranger.shutdown(socket.SHUT_WR)
-                while stranger.recv(4096):
+                remote.sendall(garbage)
+                remote.shutdown(socket.SHUT_WR)
+                while remote.recv(4096):
                     pass
         assert client.call(peer_of(server), VOTE, 10) == GRANTED
 
@@ -343,13 +343,13 @@ def raw(make):
 def test_malformed_request_gets_an_error_response(raw):
     server, channel = raw
     for path in ("/RaftTransport/AppendEntries", "/RaftTransport/RequestVote", "/PyRaft/Standing"):
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as raised:
             channel.unary_unary(path)(b"\xff\xff\xff", timeout=10)
-        assert refused.value.code() is grpc.StatusCode.UNKNOWN
+        assert raised.value.code() is grpc.StatusCode.UNKNOWN
     call = channel.stream_stream("/RaftTransport/AppendEntriesPipeline")(iter([b"\xff\xff\xff"]), timeout=10)
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as raised:
         next(call)
-    assert refused.value.code() is grpc.StatusCode.UNKNOWN
+    assert raised.value.code() is grpc.StatusCode.UNKNOWN
     assert server._handler.received.empty()
     eventually(lambda: not server._streams)
 
@@ -358,9 +358,9 @@ def test_error_response_has_the_same_status_and_text_as_in_go(raw):
     server, channel = raw
     answer = channel.unary_unary("/RaftTransport/TimeoutNow").future(b"\x0a\x00", timeout=10)
     server._handler.received.get(timeout=10).respond(RaftError("operation not supported"))
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as raised:
         answer.result(timeout=10)
-    assert (refused.value.code(), refused.value.details()) == (
+    assert (raised.value.code(), raised.value.details()) == (
         grpc.StatusCode.UNKNOWN,
         "operation not supported",
     )
@@ -447,8 +447,8 @@ def test_newer_pipeline_from_the_same_server_replaces_the_older(make):
     first = client.pipeline(peer_of(server), older.put, older.put)
     first.send(append(1))
     assert older.get(timeout=10).last_log == 1
-    stranger = client.pipeline(peer_of(server), other.put, other.put)
-    stranger.send(append(1, header=RpcHeader("c", "c")))
+    remote = client.pipeline(peer_of(server), other.put, other.put)
+    remote.send(append(1, header=RpcHeader("c", "c")))
     assert other.get(timeout=10).last_log == 1
 
     second = make().pipeline(peer_of(server), newer.put, newer.put)
@@ -458,7 +458,7 @@ def test_newer_pipeline_from_the_same_server_replaces_the_older(make):
     error = older.get(timeout=10)
     assert isinstance(error, TransportError)
     assert "replaced by a newer stream from a" in str(error)
-    stranger.send(append(3, header=RpcHeader("c", "c")))
+    remote.send(append(3, header=RpcHeader("c", "c")))
     assert other.get(timeout=10).last_log == 3
     eventually(lambda: len(server._streams) == 2)
 
@@ -556,11 +556,11 @@ def test_server_recovers_after_failing_to_start_a_thread(make, monkeypatch):
     server, client = make(Answering()), make()
     spawn, refused = server._runtime.spawn, threading.Event()
 
-    def refuse(name, run):
+    def fail_to_start(name, run):
         refused.set()
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr(server._runtime, "spawn", refuse)
+    monkeypatch.setattr(server._runtime, "spawn", fail_to_start)
     with pytest.raises(TransportError, match="no response within"):
         client.call(peer_of(server), VOTE, 0.2)
     assert refused.is_set()
@@ -571,11 +571,11 @@ def test_server_recovers_after_failing_to_start_a_thread(make, monkeypatch):
 def test_pipeline_fails_if_its_thread_cannot_start_and_the_next_one_works(make, monkeypatch):
     client, peer, events = make(), peer_of(make(Answering())), SimpleQueue()
 
-    def refuse(*args):
+    def fail_to_start(*args):
         raise RuntimeError("can't start new thread")
 
     with monkeypatch.context() as full:
-        full.setattr(threading.Thread, "start", refuse)
+        full.setattr(threading.Thread, "start", fail_to_start)
         with pytest.raises(TransportError, match="start new thread"):
             client.pipeline(peer, events.put, events.put)
     client.pipeline(peer, events.put, events.put).send(append(1))
@@ -662,9 +662,9 @@ def test_mutual_tls(make, authority):
     ours, foreign = authority("ours"), authority("foreign")
     server = make(Answering(), tls=ours)
     assert make(tls=ours).call(peer_of(server), VOTE, 10) == GRANTED
-    for stranger in (None, foreign, Tls(foreign.certificate, foreign.private_key, ours.ca)):
+    for remote in (None, foreign, Tls(foreign.certificate, foreign.private_key, ours.ca)):
         with pytest.raises(TransportError):
-            make(tls=stranger).call(peer_of(server), VOTE, 2)
+            make(tls=remote).call(peer_of(server), VOTE, 2)
     assert make(tls=ours).call(peer_of(server), VOTE, 10) == GRANTED
     assert "PRIVATE" not in repr(ours)
 

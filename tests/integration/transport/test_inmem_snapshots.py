@@ -12,27 +12,27 @@ from pyraft.messages import InstallSnapshotRequest, InstallSnapshotResponse, Rpc
 from pyraft.transport import InmemNetwork, InmemTransport
 
 HEADER = RpcHeader("n1", "n1")
-ANSWER = InstallSnapshotResponse(HEADER, 7, True)
+RESPONSE = InstallSnapshotResponse(HEADER, 7, True)
 DATA = bytes(range(256)) * 4096  # 8 chunks
 
 
 class Storing:
     def __init__(self):
         self.outcomes = SimpleQueue()
-        self.go_on = threading.Event()
-        self.go_on.set()
+        self.proceed = threading.Event()
+        self.proceed.set()
 
     def receive(self, rpc):
-        raise AssertionError("nothing else was expected")
+        raise AssertionError("unexpected request")
 
     def receive_snapshot(self, request, source):
         try:
-            data = b"".join(iter(lambda: self.go_on.wait(10) and source.read(10**6), b""))
+            data = b"".join(iter(lambda: self.proceed.wait(10) and source.read(10**6), b""))
         except TransportError as error:
             self.outcomes.put(error)
             raise
         self.outcomes.put(data)
-        return ANSWER
+        return RESPONSE
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def servers(network):
     made["n1"].peers = handlers
     yield made
     for handler in handlers.values():
-        handler.go_on.set()
+        handler.proceed.set()
     for transport in made.values():
         transport.close()
 
@@ -65,7 +65,7 @@ def handler(servers, name="n2"):
 
 def broken(servers):
     outcome = handler(servers).outcomes.get(timeout=10)
-    assert isinstance(outcome, TransportError), "taken for complete"
+    assert isinstance(outcome, TransportError), "the partial snapshot was accepted as complete"
     return str(outcome)
 
 
@@ -96,7 +96,7 @@ def test_lost_request_never_reaches_the_handler(network, servers):
     assert handler(servers).outcomes.empty()
 
 
-@pytest.mark.parametrize("answer", [ANSWER, RaftError("no")])
+@pytest.mark.parametrize("answer", [RESPONSE, RaftError("no")])
 def test_lost_response_raises_transport_error(network, servers, answer):
     handler(servers).receive_snapshot = lambda request, source: answer
     network.drop(dst="n1")
@@ -106,7 +106,7 @@ def test_lost_response_raises_transport_error(network, servers, answer):
 
 def test_partition_fails_a_snapshot_in_flight(network, servers):
     waiting = handler(servers)
-    waiting.go_on.clear()
+    waiting.proceed.clear()
     outcome = SimpleQueue()
 
     def run():
@@ -117,16 +117,16 @@ def test_partition_fails_a_snapshot_in_flight(network, servers):
 
     threading.Thread(target=run, daemon=True).start()
     network.partition(["n1"])
-    waiting.go_on.set()
+    waiting.proceed.set()
     assert "lost" in str(outcome.get(timeout=10))
     network.heal()
-    assert send(servers, "n3") == ANSWER
+    assert send(servers, "n3") == RESPONSE
 
 
 def test_delays_preserve_chunk_order(network, servers):
     delays = iter(range(100, 0, -1))
     network.delay(lambda src, dst: next(delays) / 10_000)
-    assert send(servers) == ANSWER
+    assert send(servers) == RESPONSE
     assert handler(servers).outcomes.get(timeout=10) == DATA
 
 
@@ -141,8 +141,8 @@ def test_source_may_reuse_its_buffer(servers):
 
     request = InstallSnapshotRequest(HEADER, 7, 42, 6, Configuration(), 1, len(DATA))
     waiting = handler(servers)
-    waiting.go_on.clear()
-    threading.Timer(0.02, waiting.go_on.set).start()
+    waiting.proceed.clear()
+    threading.Timer(0.02, waiting.proceed.set).start()
     data = bytes(reversed(DATA[: 2**17])) + DATA[2**17 :]  # make the first chunk differ from the second
     servers["n1"].install_snapshot(Server("n2", "n2"), request, Reusing(data), 20.0, lambda: False)
     assert waiting.outcomes.get(timeout=10) == data
@@ -150,7 +150,7 @@ def test_source_may_reuse_its_buffer(servers):
 
 def test_restarted_receiver_does_not_resume_a_partial_snapshot(network, servers):
     waiting = handler(servers)
-    waiting.go_on.clear()
+    waiting.proceed.clear()
     outcome = SimpleQueue()
 
     def run():
@@ -168,5 +168,5 @@ def test_restarted_receiver_does_not_resume_a_partial_snapshot(network, servers)
     again.serve(Storing())
     servers["again"] = again
     assert "closed" in str(outcome.get(timeout=10))
-    waiting.go_on.set()
+    waiting.proceed.set()
     assert again._handler.outcomes.empty()

@@ -23,7 +23,7 @@ from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._tcp import codec as tcp_codec
 from tests.support.clusters import ALONE, Cluster, config, eventually
 
-GOS_TEXT = "operation not supported with current protocol version"
+GO_ERROR_TEXT = "operation not supported with current protocol version"
 
 
 @pytest.fixture(params=["tcp", "grpc"])
@@ -39,7 +39,7 @@ def cluster(request):
 
 
 @pytest.fixture
-def stranger(cluster):
+def non_member(cluster):
     transport = (TcpTransport if cluster.over_tcp else GrpcTransport)("127.0.0.1:0")
     yield transport
     transport.close()
@@ -68,31 +68,33 @@ def keeps_leading(cluster):
 
 
 @pytest.mark.parametrize("version", [-1, 1, 4])
-def test_unsupported_protocol_version_gets_the_same_error_as_in_go(cluster, stranger, keeps_leading, version):
+def test_unsupported_protocol_version_gets_the_same_error_as_in_go(
+    cluster, non_member, keeps_leading, version
+):
     peer = Server("n1", cluster.members["n1"].address)
     header = RpcHeader("n9", "10.0.0.9:7000", version)
 
     for request in requests(header, 99):
-        with pytest.raises(TransportError, match=f"the peer returned an error: {GOS_TEXT}$"):
-            stranger.call(peer, request, 30)
+        with pytest.raises(TransportError, match=f"the peer returned an error: {GO_ERROR_TEXT}$"):
+            non_member.call(peer, request, 30)
     offer = InstallSnapshotRequest(header, 99, 10, 9, Configuration((Server("n9", "a:1"),)), 1, 5)
-    with pytest.raises(TransportError, match=f"the peer returned an error: {GOS_TEXT}$"):
-        stranger.install_snapshot(peer, offer, BytesIO(b"12345"), 30, lambda: False)
+    with pytest.raises(TransportError, match=f"the peer returned an error: {GO_ERROR_TEXT}$"):
+        non_member.install_snapshot(peer, offer, BytesIO(b"12345"), 30, lambda: False)
 
 
-def test_out_of_range_term_is_rejected(cluster, stranger, keeps_leading):
+def test_out_of_range_term_is_rejected(cluster, non_member, keeps_leading):
     peer = Server("n1", cluster.members["n1"].address)
     header = RpcHeader("n9", "10.0.0.9:7000")
 
     for request in requests(header, 2**63)[:3]:
         with pytest.raises(TransportError, match="the term is out of range"):
-            stranger.call(peer, request, 30)
+            non_member.call(peer, request, 30)
     for offer in (
         InstallSnapshotRequest(header, 2**63, 10, 9, Configuration((Server("n9", "a:1"),)), 1, 5),
         InstallSnapshotRequest(header, 99, 10, 100, Configuration((Server("n9", "a:1"),)), 1, 5),
     ):
         with pytest.raises(TransportError, match="corrupt request"):
-            stranger.install_snapshot(peer, offer, BytesIO(b"12345"), 30, lambda: False)
+            non_member.install_snapshot(peer, offer, BytesIO(b"12345"), 30, lambda: False)
 
 
 def test_error_has_the_same_wire_format_as_in_go(cluster):
@@ -102,25 +104,25 @@ def test_error_has_the_same_wire_format_as_in_go(cluster):
         host, _, port = address.rpartition(":")
         with socket.create_connection((host, int(port)), timeout=30) as connection:
             connection.sendall(tcp_codec.encode_request(request))
-            assert connection.recv(1000) == b"\xda\x00\x35" + GOS_TEXT.encode() + b"\xc0"
+            assert connection.recv(1000) == b"\xda\x00\x35" + GO_ERROR_TEXT.encode() + b"\xc0"
         return
-    with grpc.insecure_channel(address) as channel, pytest.raises(grpc.RpcError) as refused:
+    with grpc.insecure_channel(address) as channel, pytest.raises(grpc.RpcError) as raised:
         method = grpc_codec.METHODS[RequestVoteRequest]
         channel.unary_unary(method.path)(method.encode_request(request), timeout=30)
-    assert (refused.value.code(), refused.value.details()) == (grpc.StatusCode.UNKNOWN, GOS_TEXT)
+    assert (raised.value.code(), raised.value.details()) == (grpc.StatusCode.UNKNOWN, GO_ERROR_TEXT)
 
 
-def test_a_candidate_of_another_cluster_gets_no_vote_and_changes_no_term(cluster, stranger):
+def test_a_candidate_of_another_cluster_gets_no_vote_and_changes_no_term(cluster, non_member):
     server = cluster.members["n1"]
     peer = Server("n1", server.address)
     term = server.raft.term
 
     for request in requests(RpcHeader("of-another-cluster", "10.0.0.9:7000"), 99)[1:3]:
-        assert not stranger.call(peer, request, 30).granted
+        assert not non_member.call(peer, request, 30).granted
     assert server.raft.term == term
 
 
-def test_leader_of_another_cluster_is_rejected_with_a_reason(cluster, stranger, keeps_leading):
+def test_leader_of_another_cluster_is_rejected_with_a_reason(cluster, non_member, keeps_leading):
     server = cluster.members["n1"]
     peer = Server("n1", server.address)
     header = RpcHeader("of-another-cluster", "10.0.0.9:7000")
@@ -128,7 +130,7 @@ def test_leader_of_another_cluster_is_rejected_with_a_reason(cluster, stranger, 
 
     for _ in range(2):
         with pytest.raises(TransportError, match="two clusters use the address of n1"):
-            stranger.call(peer, requests(header, 99)[0], 30)
+            non_member.call(peer, requests(header, 99)[0], 30)
     assert server.raft.last_index == last
 
 
@@ -163,7 +165,7 @@ def test_garbage_closes_the_connection_and_uses_bounded_memory(garbage):
                 connection.shutdown(socket.SHUT_WR)
                 while connection.recv(1000):
                     pass
-            eventually(lambda: not len(leader.raft._transport._inbound), "the connection is forgotten")
+            eventually(lambda: not len(leader.raft._transport._inbound), "the connection is closed")
             peak = tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()

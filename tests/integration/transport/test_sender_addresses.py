@@ -56,9 +56,11 @@ def test_leader_reports_a_member_that_advertises_a_different_address(tmp_path):
         raft.wait_for_leader(PATIENCE)
         raft.add_nonvoter("n2", ours).result(PATIENCE)
         says = f"call add_nonvoter('n2', '{own}')"
-        eventually(lambda: any(says in text for text in raft.status().problems), "it names the call")
+        eventually(
+            lambda: any(says in text for text in raft.status().problems), "the problem suggests the fix"
+        )
         raft.add_nonvoter("n2", own).result(PATIENCE)
-        eventually(lambda: raft.status().problems == (), "and no more")
+        eventually(lambda: raft.status().problems == (), "the problem is cleared")
 
 
 class Named:
@@ -106,5 +108,5 @@ def test_address_mismatch_is_not_reported_for_a_go_member(tmp_path, is_go):
         ) as raft:
             raft.wait_for_leader(PATIENCE)
             raft.add_nonvoter("n2", number.replace("127.0.0.1", "localhost")).result(PATIENCE)
-            eventually(lambda: member.times > 2, "its first answer was looked at")
+            eventually(lambda: member.times > 2, "the leader has handled the first response")
             assert any(number in text for text in raft.status().problems) is not is_go

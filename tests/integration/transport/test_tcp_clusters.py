@@ -28,7 +28,9 @@ def test_lagging_follower_receives_a_snapshot_over_tcp(tmp_path):
         cluster.write(60, among=others, size=50_000)
         # Restart the other servers, so that the compacted entries are not cached in memory either.
         for id in others:
-            eventually(lambda id=id: cluster.members[id].raft.status().first_index > 20, "the log is cut")
+            eventually(
+                lambda id=id: cluster.members[id].raft.status().first_index > 20, "the log is compacted"
+            )
         cluster.stop(*others)
         cluster.start(*others)
         cluster.start(away.id)

@@ -52,20 +52,20 @@ def test_abort_wakes_receivers_and_senders(pair):
         connection.send(b"nothing")
 
 
-def refuse(job):
+def fail_to_start(job):
     raise RuntimeError("can't start new thread")
 
 
 def test_connection_fails_if_no_thread_can_send_the_remainder(pair, monkeypatch):
     connection, _ = pair
-    monkeypatch.setattr(connection, "_submit", refuse)
+    monkeypatch.setattr(connection, "_submit", fail_to_start)
     connection.put(bytes(30_000_000))
     assert connection.receive(20) == b""
 
 
 def test_connection_fails_if_no_thread_can_send_data_queued_during_a_send(pair, monkeypatch):
     connection, plain = pair
-    monkeypatch.setattr(connection, "_submit", refuse)
+    monkeypatch.setattr(connection, "_submit", fail_to_start)
     monkeypatch.setattr(connection, "_send_all", lambda data: connection.put(b"meanwhile"))
     connection.send(b"first")
     assert plain.recv(100) == b""

@@ -66,7 +66,7 @@ class Answering:
         return InstallSnapshotResponse(GRANTED.header, 7, True)
 
 
-class Keeping:
+class QueueingHandler:
     """A handler that queues requests without responding."""
 
     def __init__(self):
@@ -76,7 +76,7 @@ class Keeping:
         self.received.put(rpc)
 
 
-class Refusing(Answering):
+class RejectingHandler(Answering):
     def receive_snapshot(self, request, source):
         return RaftError("boom 42")
 
@@ -98,7 +98,7 @@ def snapshot(size):
 def eventually(condition, seconds=10.0):
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "not in time"
+        assert time.monotonic() < deadline, "timed out"
         time.sleep(0.002)
 
 
@@ -127,7 +127,7 @@ def connect(transport):
     return socket.create_connection((host, int(port)), timeout=10)
 
 
-def rest_of(sock):
+def read_until_closed(sock):
     """Read from ``sock`` until the peer closes the connection."""
     data = b""
     with suppress(ConnectionResetError):
@@ -149,10 +149,10 @@ def test_transport_contract_holds_without_a_pool():
 
 def test_port_in_use_fails_immediately_with_a_reason(make):
     taken = make().local_address
-    with pytest.raises(TransportError) as refused:
+    with pytest.raises(TransportError) as raised:
         TcpTransport(taken)
-    assert f"cannot listen on {taken}" in str(refused.value)
-    assert "in use" in str(refused.value)
+    assert f"cannot listen on {taken}" in str(raised.value)
+    assert "in use" in str(raised.value)
 
 
 def test_close_frees_the_port_whether_or_not_serving(make):
@@ -209,7 +209,7 @@ def test_host_names_are_resolved(make):
 
 
 @pytest.fixture
-def silent_name_server(monkeypatch):
+def blocked_dns(monkeypatch):
     """An event that blocks DNS lookups of slow.test until it is set. Its ``asked`` list records the lookups."""
     look_up, answers = socket.getaddrinfo, threading.Event()
     answers.asked = []
@@ -226,28 +226,28 @@ def silent_name_server(monkeypatch):
     answers.set()
 
 
-def test_attempts_share_one_pending_dns_lookup(make, silent_name_server):
+def test_attempts_share_one_pending_dns_lookup(make, blocked_dns):
     server = make(Answering())
     peer = Server("b", f"slow.test:{server.local_address.rpartition(':')[2]}")
     transport = make()
     for _ in range(5):
         with pytest.raises(TransportError, match="no response within"):
             transport.call(peer, VOTE, 0.001)
-    assert silent_name_server.asked == ["slow.test"]
+    assert blocked_dns.asked == ["slow.test"]
 
-    silent_name_server.set()
+    blocked_dns.set()
 
     assert transport.call(peer, VOTE, 10) == GRANTED
 
 
-def test_close_does_not_wait_for_a_dns_lookup(make, silent_name_server):
+def test_close_does_not_wait_for_a_dns_lookup(make, blocked_dns):
     transport = make()
     transport.pipeline(Server("b", "slow.test:7"), print, print)
-    eventually(lambda: silent_name_server.asked)
+    eventually(lambda: blocked_dns.asked)
 
     transport.close()
 
-    assert transport._workers.join(0), "a worker still waits for the answer"
+    assert transport._workers.join(0), "a worker is still waiting for the lookup"
 
 
 # ── connections ──
@@ -295,7 +295,7 @@ def test_unidentified_connections_are_evicted_at_the_inbound_limit(make, monkeyp
     with connect(server) as first, connect(server):
         eventually(lambda: len(server._inbound) == 2)
         assert client.call(peer_of(server), VOTE, 10) == GRANTED
-        assert rest_of(first) == b""
+        assert read_until_closed(first) == b""
 
 
 class Exhausted:
@@ -343,10 +343,10 @@ GARBAGE = {
 @pytest.mark.parametrize("garbage", GARBAGE.values(), ids=GARBAGE)
 def test_garbage_closes_the_connection_and_is_logged(make, caplog, garbage):
     server, client = make(Answering()), make()
-    with connect(server) as stranger:
-        stranger.sendall(garbage)
-        assert rest_of(stranger) == b""
-        name = ":".join(map(str, stranger.getsockname()))
+    with connect(server) as remote:
+        remote.sendall(garbage)
+        assert read_until_closed(remote) == b""
+        name = ":".join(map(str, remote.getsockname()))
     assert f"closed a connection from={name}: " in caplog.text
     assert client.call(peer_of(server), VOTE, 10) == GRANTED
     eventually(lambda: len(server._inbound) == 1)
@@ -354,17 +354,17 @@ def test_garbage_closes_the_connection_and_is_logged(make, caplog, garbage):
 
 def test_incomplete_message_closes_the_connection_after_a_timeout(make, caplog):
     server = make(Answering(), timeout=0.2)
-    with connect(server) as stranger:
-        stranger.sendall(wire.encode_request(VOTE)[:-1])
-        assert rest_of(stranger) == b""
+    with connect(server) as remote:
+        remote.sendall(wire.encode_request(VOTE)[:-1])
+        assert read_until_closed(remote) == b""
     assert "incomplete message" in caplog.text
-    with connect(server) as stranger:
-        stranger.sendall(b"\x01\x81\xa1x\xdb\x7f\xff\xff\xff")
-        assert rest_of(stranger) == b""
+    with connect(server) as remote:
+        remote.sendall(b"\x01\x81\xa1x\xdb\x7f\xff\xff\xff")
+        assert read_until_closed(remote) == b""
 
 
 @pytest.fixture
-def silences(monkeypatch):
+def receive_timeouts(monkeypatch):
     """Make three out of every four ``receive`` calls time out."""
     real = module.Connection.receive
     seen = []
@@ -372,34 +372,34 @@ def silences(monkeypatch):
     def receive(self, timeout, *rest):
         seen.append(self)
         if len(seen) % 4:
-            raise TimeoutError("nothing came")
+            raise TimeoutError("timed out")
         return real(self, timeout, *rest)
 
     monkeypatch.setattr(module.Connection, "receive", receive)
     return seen
 
 
-def test_idle_connection_stays_open(make, silences):
+def test_idle_connection_stays_open(make, receive_timeouts):
     server = make(Answering())
     with connect(server) as quiet:
         for _ in range(2):
             quiet.sendall(wire.encode_request(VOTE))
             assert quiet.recv(1000) == wire.encode_answer(wire.call_of(VOTE), GRANTED)
-    assert len(silences) >= 8
+    assert len(receive_timeouts) >= 8
 
 
 def test_invalid_field_gets_an_error_and_the_connection_stays_open(make):
     server = make(Answering())
-    with connect(server) as stranger:
-        stranger.sendall(b"\x01" + tcp_values.pack({"Term": "seven"}) + wire.encode_request(VOTE))
-        stream = tcp_reader.MessageReader(lambda _: stranger.recv(4096))
+    with connect(server) as remote:
+        remote.sendall(b"\x01" + tcp_values.pack({"Term": "seven"}) + wire.encode_request(VOTE))
+        stream = tcp_reader.MessageReader(lambda _: remote.recv(4096))
         stream.begin()
         assert "invalid RequestVote request: Term must be" in wire.read_answer(stream, wire.call_of(VOTE))
         assert wire.read_answer(stream, wire.call_of(VOTE)) == GRANTED
 
 
 def test_handler_error_is_sent_verbatim(make):
-    keeping = Keeping()
+    keeping = QueueingHandler()
     server = make(keeping)
     with connect(server) as go:
         go.sendall(wire.encode_request(VOTE))
@@ -539,7 +539,7 @@ def test_ask_request_is_not_resent_after_the_connection_breaks(make):
 
 
 def test_unsupported_rpc_is_tried_again_after_the_peer_restarts(make):
-    class Knowing(Answering):
+    class ReadIndexHandler(Answering):
         def receive(self, rpc):
             is_ours = isinstance(rpc.request, ReadIndexRequest)
             rpc.respond(ReadIndexResponse(GRANTED.header, 7, 9) if is_ours else answer_to(rpc.request))
@@ -554,7 +554,7 @@ def test_unsupported_rpc_is_tried_again_after_the_peer_restarts(make):
     server.close()
 
     with closing(TcpTransport(server.local_address)) as again:
-        again.serve(Knowing())
+        again.serve(ReadIndexHandler())
         eventually(lambda: not client._connect(peer)._idle[0].connection.is_quiet)
         assert client.call(peer, VOTE, 10) == GRANTED
         assert client.call(peer, READ_INDEX, 10).index == 9
@@ -568,8 +568,8 @@ def test_pre_vote_to_an_old_go_server_raises_unsupported_protocol_error(make, go
 
 
 def test_stopped_server_is_not_mistaken_for_a_go_server(make):
-    server, client = make(Keeping()), make()
-    assert isinstance(server._handler, Keeping)
+    server, client = make(QueueingHandler()), make()
+    assert isinstance(server._handler, QueueingHandler)
     threading.Thread(
         target=lambda: (server._handler.received.get(timeout=10), server.close()), daemon=True
     ).start()
@@ -578,14 +578,14 @@ def test_stopped_server_is_not_mistaken_for_a_go_server(make):
 
 
 def test_malformed_response_raises_transport_error(make):
-    for nonsense in (b"\xa0\xc0", b"\xc1", b"HTTP/1.1 400 Bad Request\r\n", b"\xa0\x82"):
-        with socket.create_server(("127.0.0.1", 0)) as stranger:
-            peer = Server("b", f"127.0.0.1:{stranger.getsockname()[1]}")
+    for garbage in (b"\xa0\xc0", b"\xc1", b"HTTP/1.1 400 Bad Request\r\n", b"\xa0\x82"):
+        with socket.create_server(("127.0.0.1", 0)) as remote:
+            peer = Server("b", f"127.0.0.1:{remote.getsockname()[1]}")
 
-            def answer(stranger=stranger, nonsense=nonsense):
-                with stranger.accept()[0] as sock:
+            def answer(remote=remote, garbage=garbage):
+                with remote.accept()[0] as sock:
                     sock.recv(4096)
-                    sock.sendall(nonsense)
+                    sock.sendall(garbage)
 
             thread = threading.Thread(target=answer, daemon=True)
             thread.start()
@@ -639,14 +639,14 @@ def test_call_meets_its_deadline_when_the_peer_stops_reading(make, silent):
     assert "no response within 0.2 s" in str(outcomes.get(timeout=15))
 
 
-def test_idle_pipeline_stays_open(make, silences):
+def test_idle_pipeline_stays_open(make, receive_timeouts):
     events = SimpleQueue()
     pipeline = make(timeout=60).pipeline(peer_of(make(Answering())), events.put, events.put)
     for number in (1, 2):
         pipeline.send(append(number))
         assert events.get(timeout=10).last_log == number
     pipeline.close()
-    assert len(silences) >= 8
+    assert len(receive_timeouts) >= 8
 
 
 CHILD = """
@@ -702,7 +702,7 @@ def test_process_exits_without_closing_its_transport():
 
 
 def test_go_sender_receives_an_early_response_after_sending_everything(make):
-    server = make(Refusing())
+    server = make(RejectingHandler())
     with connect(server) as go:
         go.sendall(tcp_requests.encode_install_snapshot(snapshot(3 << 20)) + bytes(3 << 20))
         assert go.recv(1000) == tcp_values.pack("boom 42") + b"\xc0"
@@ -759,7 +759,7 @@ def test_snapshot_receiver_may_stall_longer_than_the_call_timeout(make):
 def test_newer_snapshot_from_the_same_sender_replaces_the_older(make):
     outcomes = SimpleQueue()
 
-    class Telling(Answering):
+    class RecordingHandler(Answering):
         def receive_snapshot(self, request, source):
             try:
                 return super().receive_snapshot(request, source)
@@ -767,7 +767,7 @@ def test_newer_snapshot_from_the_same_sender_replaces_the_older(make):
                 outcomes.put(error)
                 raise
 
-    server = make(Telling())
+    server = make(RecordingHandler())
     with connect(server) as first, connect(server) as second:
         first.sendall(tcp_requests.encode_install_snapshot(snapshot(100)) + b"x")
         eventually(lambda: len(server._snapshots) == 1)
@@ -781,7 +781,7 @@ def test_stalled_snapshot_sender_times_out(make, monkeypatch):
     server = make(Answering())
     with connect(server) as go:
         go.sendall(tcp_requests.encode_install_snapshot(snapshot(100)) + b"x")
-        assert rest_of(go) == b""
+        assert read_until_closed(go) == b""
     eventually(lambda: not len(server._snapshots))
 
 
@@ -804,8 +804,8 @@ def test_mutual_tls(make, authority, caplog):
     server = make(Answering(), tls=ours)
     peer = peer_of(server)
     assert make(tls=ours).call(peer, VOTE, 10) == GRANTED
-    for stranger in (None, foreign, Tls(foreign.certificate, foreign.private_key, ours.ca)):
-        refused = make(tls=stranger)
+    for remote in (None, foreign, Tls(foreign.certificate, foreign.private_key, ours.ca)):
+        refused = make(tls=remote)
         with pytest.raises(TransportError):
             refused.call(peer, VOTE, 10)
         errors = SimpleQueue()
@@ -872,10 +872,10 @@ def test_tls_traffic_is_encrypted(make, authority):
 def test_non_tls_connection_is_rejected_and_logged(make, authority, caplog, garbage):
     ours = authority("ours")
     server = make(Answering(), tls=ours, timeout=1.0)
-    with connect(server) as stranger:
+    with connect(server) as remote:
         with suppress(OSError):
-            stranger.sendall(garbage)
-        rest_of(stranger)
+            remote.sendall(garbage)
+        read_until_closed(remote)
     eventually(lambda: not len(server._inbound))
     assert "rejected a connection from=" in caplog.text
 
