@@ -5,19 +5,18 @@ import signal
 
 from hypothesis import settings
 
-# A shell's background job is told to ignore Ctrl-C, and hands that on to all that it starts: to tests of
-# Ctrl-C, and to the processes that they start.
+# A shell's background job ignores SIGINT, and its children inherit that. Restore the default handler for the
+# Ctrl-C tests and their subprocesses.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# No deadline: how long an example takes says something about the machine, not about the code.
-# Derandomized: a test gives the same verdict each time; fresh seeds are for soak runs
-# (pytest --hypothesis-profile=fresh).
+# Disable deadlines, because an example's duration depends on machine load. Derandomize so that results are
+# reproducible; soak runs use fresh seeds (pytest --hypothesis-profile=fresh).
 settings.register_profile("pyraft", deadline=None, derandomize=True)
 settings.register_profile("fresh", deadline=None)
 settings.load_profile("pyraft")
 
 
 def pytest_collection_finish() -> None:
-    """Each simulation ends with a search for garbage: what was imported need not be searched every time."""
+    """Freeze imported objects so that the garbage collection after each simulation does not scan them."""
     gc.collect()
     gc.freeze()

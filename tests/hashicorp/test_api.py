@@ -1,4 +1,4 @@
-"""Rows 1 to 78 of the conformance list, where no test elsewhere claims just that."""
+"""Conformance rows 1 to 78 (see README.md) that no other test covers."""
 
 import dataclasses
 
@@ -30,13 +30,13 @@ from tests.support.clusters import ALONE, PATIENCE, Cluster, Gated, Recorder, al
 from tests.support.logs import entries
 from tests.support.nodes import append_request, pre_vote_request, server, stage, vote_request
 
-CALM = 2.0
-"""Seconds: an election timeout that a busy machine does not miss."""
+STABLE_TIMEOUT = 2.0
+"""An election timeout, in seconds, that is long enough for a busy machine."""
 
 
 @pytest.fixture
 def trio():
-    with Cluster(settings=config(CALM)) as made:
+    with Cluster(settings=config(STABLE_TIMEOUT)) as made:
         made.start()
         made.leader()
         yield made
@@ -46,7 +46,7 @@ def members_of(raft):
     return {s.id: s.suffrage for s in raft.get_configuration().configuration.servers}
 
 
-AFTER_THE_END = {
+API_CALLS = {
     "apply": lambda raft: raft.apply(b"x"),
     "barrier": lambda raft: raft.barrier(),
     "add_voter": lambda raft: raft.add_voter("n2", "n2:1"),
@@ -62,17 +62,17 @@ AFTER_THE_END = {
 }
 
 
-def test_row_2_after_shutdown_every_call_is_refused_and_shutdown_may_be_repeated():
+def test_row_2_calls_fail_after_shutdown_and_shutdown_is_idempotent():
     raft = alone()
     raft.shutdown().result(PATIENCE)
 
-    for name, ask in AFTER_THE_END.items():
-        assert isinstance(ask(raft).exception(PATIENCE), RaftShutdownError), name
+    for name, call in API_CALLS.items():
+        assert isinstance(call(raft).exception(PATIENCE), RaftShutdownError), name
     raft.shutdown().result(PATIENCE)
 
 
-def test_row_3_one_of_three_running_servers_is_bootstrapped_and_they_become_a_cluster():
-    with Cluster(["n1"], settings=config(CALM)) as cluster:
+def test_row_3_bootstrapping_one_of_three_running_servers_forms_a_cluster():
+    with Cluster(["n1"], settings=config(STABLE_TIMEOUT)) as cluster:
         del cluster.members["n1"]
         for id in ("n1", "n2", "n3"):
             cluster.join(id)
@@ -87,15 +87,15 @@ def test_row_3_one_of_three_running_servers_is_bootstrapped_and_they_become_a_cl
         assert isinstance(one.bootstrap_cluster(first).exception(PATIENCE), CantBootstrapError)
 
 
-def test_row_4_a_server_without_a_vote_cannot_begin_a_cluster():
-    with Cluster(["n1"], settings=config(CALM)) as cluster:
+def test_row_4_nonvoter_cannot_bootstrap():
+    with Cluster(["n1"], settings=config(STABLE_TIMEOUT)) as cluster:
         new = cluster.join("n2")
         first = Configuration((Server("n3", "n3:1"), Server("n2", new.address, Suffrage.NONVOTER)))
 
         assert isinstance(new.raft.bootstrap_cluster(first).exception(PATIENCE), NotVoterError)
 
 
-def test_row_7_a_server_has_state_once_it_was_part_of_a_cluster():
+def test_row_7_server_has_existing_state_after_joining():
     store, snapshots = InmemStore(), InmemSnapshotStore()
     assert not has_existing_state(store, store, snapshots)
 
@@ -104,12 +104,12 @@ def test_row_7_a_server_has_state_once_it_was_part_of_a_cluster():
         joined = cluster.join("n2")
         assert not has_existing_state(joined.store, joined.store, joined.snapshots)
         cluster.change(lambda raft: raft.add_nonvoter("n2", joined.address))
-        eventually(lambda: joined.raft.last_index > 0, "it joined")
+        eventually(lambda: joined.raft.last_index > 0, "n2 has joined")
         cluster.stop("n2")
         assert has_existing_state(joined.store, joined.store, joined.snapshots)
 
 
-def test_row_8_a_server_alone_leads_and_applies():
+def test_row_8_single_server_becomes_leader_and_applies():
     with Cluster(["n1"], settings=config(ALONE)) as cluster:
         raft = cluster.start().members["n1"].raft
         cluster.leader()
@@ -121,7 +121,7 @@ def test_row_8_a_server_alone_leads_and_applies():
         assert cluster.members["n1"].fsm.applied == [b"test"]
 
 
-def test_row_12_a_follower_refuses_and_says_so_again(trio):
+def test_row_12_apply_on_follower_fails_with_not_leader(trio):
     follower = trio.followers(trio.leader())[0]
     future = follower.raft.apply(b"x")
 
@@ -129,7 +129,7 @@ def test_row_12_a_follower_refuses_and_says_so_again(trio):
         assert isinstance(future.exception(PATIENCE), NotLeaderError)
 
 
-def test_row_14_a_queue_that_is_full_ends_the_wait_for_room():
+def test_row_14_apply_times_out_when_the_queue_is_full():
     fsm = Gated()
     raft = alone(fsm, max_proposals=1, max_uncommitted_entries=1)
     try:
@@ -142,7 +142,7 @@ def test_row_14_a_queue_that_is_full_ends_the_wait_for_room():
         raft.shutdown().result(PATIENCE)
 
 
-class Configured(Recorder, ConfigurationStore):
+class ConfigurationRecorder(Recorder, ConfigurationStore):
     def __init__(self):
         super().__init__()
         self.configurations = []
@@ -151,15 +151,17 @@ class Configured(Recorder, ConfigurationStore):
         self.configurations.append((index, configuration))
 
 
-def test_row_16_an_fsm_that_wants_to_know_hears_of_every_configuration():
-    with Cluster(["n1"], settings=config(CALM), fsm=Configured) as cluster:
+def test_row_16_configuration_store_receives_every_configuration():
+    with Cluster(["n1"], settings=config(STABLE_TIMEOUT), fsm=ConfigurationRecorder) as cluster:
         cluster.start().leader()
         for id in ("n2", "n3"):
             new = cluster.join(id)
             cluster.change(lambda raft, id=id, new=new: raft.add_voter(id, new.address, timeout=PATIENCE))
 
         for member in cluster.members.values():
-            eventually(lambda m=member: len(m.fsm.configurations) == 3, f"{member.id} heard of three")
+            eventually(
+                lambda m=member: len(m.fsm.configurations) == 3, f"{member.id} has three configurations"
+            )
             sizes = [len(configuration.servers) for _, configuration in member.fsm.configurations]
             assert sizes == [1, 2, 3]
             indexes = [index for index, _ in member.fsm.configurations]
@@ -177,18 +179,18 @@ def test_row_17_a_removed_follower_stays_a_follower(trio):
     assert removed.raft.state is RaftState.FOLLOWER
 
 
-def test_row_19_a_removed_leader_that_stays_takes_nothing_and_has_no_vote():
-    with Cluster(settings=config(CALM, shutdown_on_remove=False)) as cluster:
+def test_row_19_removed_leader_without_shutdown_becomes_follower():
+    with Cluster(settings=config(STABLE_TIMEOUT, shutdown_on_remove=False)) as cluster:
         leader = cluster.start().leader()
 
         leader.raft.remove_server(leader.id).result(PATIENCE)
 
-        eventually(lambda: leader.raft.state is RaftState.FOLLOWER, "it follows")
+        eventually(lambda: leader.raft.state is RaftState.FOLLOWER, "the server is a follower")
         assert isinstance(leader.raft.apply(b"x").exception(PATIENCE), NotLeaderError)
         assert leader.id not in members_of(leader.raft)
 
 
-def test_row_20_a_split_half_cannot_shrink_itself_to_a_majority():
+def test_row_20_half_of_a_split_cluster_cannot_shrink_to_gain_quorum():
     with Cluster(["n1", "n2", "n3", "n4"], settings=config(0.5)) as cluster:
         leader = cluster.start().leader()
         near, *far = cluster.followers(leader)
@@ -199,12 +201,12 @@ def test_row_20_a_split_half_cannot_shrink_itself_to_a_majority():
         assert isinstance(error, LeadershipLostError | NotLeaderError)
         cluster.network.heal()
         cluster.write(1)
-        left = members_of(cluster.leader().raft)  # whether the removal survives is open
+        left = members_of(cluster.leader().raft)  # the removal may or may not survive
         assert {leader.id, *(member.id for member in far)} <= set(left)
         cluster.check_nothing_lost(*left)
 
 
-def test_row_21_adding_a_voter_again_is_an_entry_that_changes_nothing(trio):
+def test_row_21_adding_an_existing_voter_appends_an_identical_configuration(trio):
     leader = trio.leader()
     before = leader.raft.get_configuration()
     known = trio.followers(leader)[0]
@@ -217,23 +219,23 @@ def test_row_21_adding_a_voter_again_is_an_entry_that_changes_nothing(trio):
     assert after.index > before.index
 
 
-def test_row_32_a_snapshot_where_nothing_is_new_is_the_newest_one():
+def test_row_32_snapshot_without_new_entries_returns_the_latest_snapshot():
     with Cluster(["n1"], settings=config(ALONE), make_snapshots=InmemSnapshotStore) as cluster:
         raft = cluster.start().leader().raft
         eventually(lambda: raft.applied_index == raft.last_index, "the no-op is applied")
-        first = raft.snapshot().result(PATIENCE)  # the bootstrap counts: it is in the snapshot
+        first = raft.snapshot().result(PATIENCE)  # the bootstrap entry is enough for a snapshot
         assert raft.snapshot().result(PATIENCE) == first
         cluster.write(1)
 
         future = raft.snapshot()
 
         assert future.result(PATIENCE).index == raft.applied_index
-        for _ in range(2):  # it may be opened more than once
+        for _ in range(2):  # the snapshot can be opened more than once
             with future.open() as source:
                 assert source.read() == b"\n".join(cluster.acknowledged)
 
 
-def test_row_37_a_leader_that_lost_its_only_follower_says_so_and_names_nobody():
+def test_row_37_leader_steps_down_after_losing_its_only_follower():
     with Cluster(["n1", "n2"], settings=config(0.3)) as cluster:
         leader = cluster.start().leader()
         other = cluster.followers(leader)[0]
@@ -242,12 +244,13 @@ def test_row_37_a_leader_that_lost_its_only_follower_says_so_and_names_nobody():
 
         assert changes.get(PATIENCE) is False
         eventually(
-            lambda: (leader.raft.leader_id, leader.raft.leader_address) == (None, None), "nobody leads there"
+            lambda: (leader.raft.leader_id, leader.raft.leader_address) == (None, None),
+            "the leader is unknown",
         )
         assert leader.raft.last_contact is None or leader.raft.last_contact >= 0
 
 
-def test_row_38_a_barrier_comes_after_everything_before_it(trio):
+def test_row_38_barrier_waits_for_all_earlier_commands(trio):
     leader = trio.leader()
     for n in range(100):
         leader.raft.apply(b"%d" % n)
@@ -260,13 +263,13 @@ def test_row_38_a_barrier_comes_after_everything_before_it(trio):
         assert member.fsm.applied == leader.fsm.applied
 
 
-def test_row_40_a_server_alone_has_proved_at_once_that_it_leads():
+def test_row_40_verify_leader_succeeds_on_a_single_server():
     raft = alone()
     assert raft.verify_leader().result(PATIENCE) is None
     raft.shutdown().result(PATIENCE)
 
 
-def test_row_41_a_peer_in_a_later_term_ends_a_leadership_and_its_proof():
+def test_row_41_verify_leader_fails_if_a_peer_has_a_later_term():
     with stage() as s:
         s.make_it_lead()
         later = s.raft.term + 5
@@ -276,11 +279,11 @@ def test_row_41_a_peer_in_a_later_term_ends_a_leadership_and_its_proof():
         error = s.raft.verify_leader().exception(PATIENCE)
 
         assert isinstance(error, NotLeaderError)
-        eventually(lambda: s.raft.term >= later, "it knows the later term")
+        eventually(lambda: s.raft.term >= later, "s1 adopts the later term")
         assert s.raft.leader_id is None or s.raft.state is not RaftState.LEADER
 
 
-def test_row_42_one_of_two_followers_is_enough_for_a_proof():
+def test_row_42_verify_leader_succeeds_with_one_of_two_followers():
     with stage() as s:
         s.make_it_lead()
         s.s3.mute = True
@@ -293,7 +296,7 @@ def test_row_42_one_of_two_followers_is_enough_for_a_proof():
     [(RpcHeader("s2", "s2"), b""), (RpcHeader(), b"s2")],
     ids=["header", "deprecated field"],
 )
-def test_row_44_the_leader_is_named_by_the_header_or_by_the_deprecated_field(header, leader):
+def test_row_44_leader_is_read_from_the_header_or_the_deprecated_field(header, leader):
     from pyraft.transport import raft_transport_pb2 as pb
 
     message = pb.AppendEntriesRequest.FromString(
@@ -302,14 +305,14 @@ def test_row_44_the_leader_is_named_by_the_header_or_by_the_deprecated_field(hea
     message.leader = leader
     node = server("1", term=3)
 
-    answer = on_append_entries(node, grpc_entries.decode_append_entries(message.SerializeToString()))
+    response = on_append_entries(node, grpc_entries.decode_append_entries(message.SerializeToString()))
 
-    assert answer.success
+    assert response.success
     assert node.state.leader == ("s2", "s2")
 
 
 @pytest.mark.parametrize("without", [1, 2, 3])
-def test_row_45_servers_with_and_without_pre_votes_elect_together(without):
+def test_row_45_cluster_with_mixed_pre_vote_settings_elects_a_leader(without):
     ids = ["n1", "n2", "n3"]
     with Cluster(ids, settings=config(0.5)) as cluster:
         with_pre_vote = cluster.settings
@@ -328,12 +331,12 @@ def test_row_45_servers_with_and_without_pre_votes_elect_together(without):
         cluster.check_nothing_lost()
 
 
-def test_row_46_a_server_that_was_cut_off_raises_no_term():
+def test_row_46_partitioned_server_does_not_increment_its_term():
     with stage(votes=False, heartbeat_timeout=0.05, election_timeout=0.05, leader_lease_timeout=0.05) as s:
         s.s2.sends(append_request(2, leader="s2"))
         from pyraft.messages import RequestPreVoteRequest
 
-        eventually(lambda: len(s.s3.received(RequestPreVoteRequest)) >= 3, "it has asked again and again")
+        eventually(lambda: len(s.s3.received(RequestPreVoteRequest)) >= 3, "s1 retries the pre-vote")
 
         assert s.raft.term == 2
 
@@ -344,7 +347,7 @@ def following_s2(drawn="11", term=2):
     return node
 
 
-def test_row_47_a_vote_while_a_leader_is_heard():
+def test_row_47_follower_with_live_leader_votes_only_for_leader_or_transfer():
     for candidate, transfer, granted in (("s2", False, True), ("s3", False, False), ("s3", True, True)):
         request = vote_request(3, last=(2, 1), candidate=candidate, transfer=transfer)
         assert on_request_vote(following_s2(), request).granted is granted, (candidate, transfer)
@@ -353,7 +356,7 @@ def test_row_47_a_vote_while_a_leader_is_heard():
 @pytest.mark.parametrize(
     ("version", "is_refused"), [(4, True), (-1, True), (3, False), (2, False), (1, True)]
 )
-def test_row_48_a_protocol_version_that_is_not_spoken_is_refused(version, is_refused):
+def test_row_48_unsupported_protocol_version_is_rejected(version, is_refused):
     node = server("1", term=1)
     requests = [
         AppendEntriesRequest(RpcHeader("s2", "s2", version), 1),
@@ -362,8 +365,8 @@ def test_row_48_a_protocol_version_that_is_not_spoken_is_refused(version, is_ref
     ]
 
     for request in requests:
-        answer = answer_request(node, request)
-        assert ("protocol version" in str(answer)) is is_refused
+        response = answer_request(node, request)
+        assert ("protocol version" in str(response)) is is_refused
 
 
 def test_row_51_every_server_knows_the_leaders_id_and_address(trio):
@@ -376,7 +379,7 @@ def test_row_51_every_server_knows_the_leaders_id_and_address(trio):
         )
 
 
-def test_row_66_the_configuration_of_a_running_server_is_what_its_stores_hold(trio):
+def test_row_66_stored_configuration_matches_the_live_configuration(trio):
     from pyraft.core.state.node_state import NodeState
 
     leader = trio.leader()
@@ -388,7 +391,7 @@ def test_row_66_the_configuration_of_a_running_server_is_what_its_stores_hold(tr
     assert (offline.configuration, offline.configurations.latest_index) == (live.configuration, live.index)
 
 
-def test_row_68_a_write_that_failed_under_a_cache_does_not_come_back_after_a_restart():
+def test_row_68_failed_write_through_cache_is_absent_after_restart():
     store = InmemStore()
     cache = LogCache(64, store)
     cache.store_logs(entries("111"))
@@ -408,7 +411,7 @@ def test_row_68_a_write_that_failed_under_a_cache_does_not_come_back_after_a_res
     assert again.get_log(4).term == 2
 
 
-def test_row_71_a_snapshot_of_the_oldest_version_with_bad_peers_is_refused():
+def test_row_71_version_0_snapshot_with_invalid_peers_is_rejected():
     from pyraft.transport import raft_transport_pb2 as pb
 
     request = InstallSnapshotRequest(RpcHeader("s2", "s2"), 1, 1, 1, Configuration(), 1, 0)
@@ -423,12 +426,12 @@ def test_row_71_a_snapshot_of_the_oldest_version_with_bad_peers_is_refused():
 def test_row_72_a_removed_server_gets_no_vote_and_its_term_is_not_adopted():
     node = server("11", term=2)
 
-    answer = on_request_vote(node, vote_request(50, last=(2, 1), candidate="s9"))
+    response = on_request_vote(node, vote_request(50, last=(2, 1), candidate="s9"))
 
-    assert (answer.granted, node.state.ballot.term) == (False, 2)
+    assert (response.granted, node.state.ballot.term) == (False, 2)
 
 
-def test_row_73_a_nonvoter_with_a_later_term_is_taken_in_and_does_not_lead(trio):
+def test_row_73_cluster_stabilizes_after_adding_nonvoter_with_higher_term(trio):
     from pyraft.core.rules.election import Ballot
     from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
 
@@ -473,7 +476,7 @@ def suffrage_of_s1(suffrage):
     ("suffrage", "stands"),
     [(Suffrage.VOTER, True), (Suffrage.NONVOTER, False), (Suffrage.STAGING, False), (None, False)],
 )
-def test_row_75_who_stands_when_nobody_is_heard(suffrage, stands):
+def test_row_75_only_voters_campaign_after_the_heartbeat_timeout(suffrage, stands):
     from pyraft.core.roles.follower import Follower
 
     node = server("1", term=1, configuration=suffrage_of_s1(suffrage))
@@ -481,14 +484,14 @@ def test_row_75_who_stands_when_nobody_is_heard(suffrage, stands):
     assert Follower(node)._may_stand() is stands
 
 
-def test_rows_77_and_78_pre_votes_while_a_leader_is_heard():
+def test_rows_77_and_78_follower_with_live_leader_pre_votes_only_for_the_leader():
     for candidate, granted in (("s2", True), ("s3", False)):
         node = following_s2()
         request = pre_vote_request(3, last=(2, 1), candidate=candidate)
         assert on_request_pre_vote(node, request).granted is granted, candidate
 
 
-# -- the table that hashicorp/raft's tests wish for ----------------------------------------------
+# AppendEntries cases that hashicorp/raft's tests list as missing
 
 NO_ENTRIES = ""
 
@@ -496,30 +499,30 @@ NO_ENTRIES = ""
 @pytest.mark.parametrize(
     ("term", "prev", "sent", "success", "left"),
     [
-        (1, (3, 1), "1", False, "112"),  # the leader's term is older
-        (3, (0, 0), "112", True, "112"),  # all known
-        (3, (3, 2), NO_ENTRIES, True, "112"),  # nothing sent
-        (3, (3, 2), "33", True, "11233"),  # all new
-        (3, (1, 1), "1233", True, "11233"),  # known and new
-        (3, (0, 0), "333", True, "333"),  # all in conflict
-        (3, (1, 1), "133", True, "1133"),  # known and in conflict
-        (3, (3, 3), "3", False, "112"),  # another term before them
+        (1, (3, 1), "1", False, "112"),  # stale term
+        (3, (0, 0), "112", True, "112"),  # all entries are duplicates
+        (3, (3, 2), NO_ENTRIES, True, "112"),  # no entries
+        (3, (3, 2), "33", True, "11233"),  # all entries are new
+        (3, (1, 1), "1233", True, "11233"),  # duplicate and new entries
+        (3, (0, 0), "333", True, "333"),  # all entries conflict
+        (3, (1, 1), "133", True, "1133"),  # duplicate and conflicting entries
+        (3, (3, 3), "3", False, "112"),  # the previous entry has a different term
         (3, (4, 3), "3", False, "112"),  # a gap
         (3, (99, 3), NO_ENTRIES, False, "112"),  # far past the end
     ],
 )
-def test_the_append_entries_table(term, prev, sent, success, left):
+def test_append_entries_outcomes(term, prev, sent, success, left):
     from tests.support.logs import terms
 
     node = server("112", term=2)
 
-    answer = on_append_entries(node, append_request(term, prev=prev, logs=entries(sent, first=prev[0] + 1)))
+    response = on_append_entries(node, append_request(term, prev=prev, logs=entries(sent, first=prev[0] + 1)))
 
-    assert (answer.success, terms(node.state.log)) == (success, left)
+    assert (response.success, terms(node.state.log)) == (success, left)
 
 
 class Batching(Recorder, BatchingFSM):
-    """The build tag ``batchtest``: everything works with batches as well."""
+    """An FSM that accepts only batches, like hashicorp/raft's ``batchtest`` build tag."""
 
     def apply_batch(self, logs):
         return [Recorder.apply(self, log) for log in logs]
@@ -528,8 +531,8 @@ class Batching(Recorder, BatchingFSM):
         raise AssertionError("in batches only")
 
 
-def test_a_cluster_with_batches_loses_nothing_either():
-    with Cluster(settings=config(CALM), fsm=Batching) as cluster:
+def test_cluster_with_batching_fsm_loses_no_commands():
+    with Cluster(settings=config(STABLE_TIMEOUT), fsm=Batching) as cluster:
         cluster.start().write(20)
         cluster.check_nothing_lost()
 

@@ -1,4 +1,4 @@
-"""Rows of the conformance list that take a whole cluster, where no test elsewhere claims just that."""
+"""Conformance rows (see README.md) that need a running cluster and that no other test covers."""
 
 import random
 import threading
@@ -40,13 +40,13 @@ from pyraft.transport._grpc import codec as wire_snapshots
 from tests.support.clusters import PATIENCE, Cluster, config, eventually
 from tests.support.nodes import server
 
-CALM = 2.0
-"""Seconds: an election timeout that a busy machine does not miss."""
+STABLE_TIMEOUT = 2.0
+"""An election timeout, in seconds, that is long enough for a busy machine."""
 
 
 @pytest.fixture
 def trio():
-    with Cluster(settings=config(CALM)) as made:
+    with Cluster(settings=config(STABLE_TIMEOUT)) as made:
         made.start()
         made.leader()
         yield made
@@ -70,21 +70,23 @@ def test_row_11_a_follower_that_missed_a_hundred_entries_catches_up(trio):
 
 
 class Monotonic(InmemStore):
-    """A store that allows no gaps, as raft-wal's."""
+    """A log store that allows no gaps, like raft-wal."""
 
     def is_monotonic(self):
         return True
 
 
 @pytest.mark.parametrize("kind", [InmemStore, Monotonic])
-def test_row_24_a_restart_from_a_snapshot_leaves_the_log_as_it_is(kind):
+def test_row_24_restart_from_a_snapshot_leaves_the_log_unchanged(kind):
     settings = config(0.05, trailing_logs=5, restore_committed_logs=False)
     made = dict(settings=settings, make_store=lambda id: kind(), make_snapshots=InmemSnapshotStore)
     with Cluster(["n1"], **made) as cluster:
         cluster.start().write(20)
         member = cluster.members["n1"]
         position = member.raft.snapshot().result(PATIENCE)
-        eventually(lambda: member.store.first_index() == member.store.last_index() - 4, "the log is cut")
+        eventually(
+            lambda: member.store.first_index() == member.store.last_index() - 4, "the log is compacted"
+        )
         cluster.stop("n1")
         before = (member.store.first_index(), member.store.last_index())
 
@@ -95,15 +97,15 @@ def test_row_24_a_restart_from_a_snapshot_leaves_the_log_as_it_is(kind):
         raft.shutdown().result(PATIENCE)
 
 
-class Forgetful(InmemStore):
-    """Does not keep the commit index, which LogStore does not ask for."""
+class StoreWithoutCommitIndex(InmemStore):
+    """A log store that does not persist the commit index, which is optional for a LogStore."""
 
     def get_commit_index(self):
         return 0
 
 
 def test_row_27_a_store_without_a_commit_index_starts_and_waits_for_a_leader():
-    with Cluster(settings=config(CALM), make_store=lambda id: Forgetful()) as cluster:
+    with Cluster(settings=config(STABLE_TIMEOUT), make_store=lambda id: StoreWithoutCommitIndex()) as cluster:
         cluster.start().write(5)
         cluster.check_nothing_lost()
         cluster.stop(*cluster.members)
@@ -116,7 +118,7 @@ def test_row_27_a_store_without_a_commit_index_starts_and_waits_for_a_leader():
         cluster.check_nothing_lost()
 
 
-def test_row_36_a_follower_that_was_removed_comes_back(trio):
+def test_row_36_removed_follower_can_rejoin(trio):
     leader = trio.leader()
     back = trio.followers(leader)[0]
     leader.raft.remove_server(back.id).result(PATIENCE)
@@ -131,11 +133,11 @@ def test_row_36_a_follower_that_was_removed_comes_back(trio):
         eventually(lambda m=member: len(members_of(m.raft)) == 3, f"{member.id} knows three members")
 
 
-def chosen(servers, matches):
-    """Whom a leader that is ``s1`` hands over to, or the error's text."""
+def transfer_target(servers, matches):
+    """Return the transfer target that the leader s1 picks, or the error message."""
     node = server("1", term=2, configuration=Configuration(servers))
-    told = []
-    node.spawn = lambda name, run: told.append(name)
+    spawned = []
+    node.spawn = lambda name, run: spawned.append(name)
     node.snapshots = None
     leader = Leader(node)
     leader._begin()
@@ -165,13 +167,13 @@ N4 = Server("s4", "s4", Suffrage.NONVOTER)
         ((S1, N4), {"s4": 2}, "s1 is the only voter"),
     ],
 )
-def test_rows_53_and_64_the_most_up_to_date_voter_is_picked_and_never_another(servers, matches, target):
-    assert target in chosen(servers, matches)
+def test_rows_53_and_64_transfer_picks_the_most_up_to_date_voter(servers, matches, target):
+    assert target in transfer_target(servers, matches)
 
 
 @pytest.mark.parametrize("size", [3, 7])
-def test_rows_56_57_and_90_leadership_goes_to_whom_it_is_given_while_commands_are_written(size):
-    with Cluster([f"n{n}" for n in range(size)], settings=config(CALM)) as cluster:
+def test_rows_56_57_and_90_transfer_reaches_its_target_during_writes(size):
+    with Cluster([f"n{n}" for n in range(size)], settings=config(STABLE_TIMEOUT)) as cluster:
         cluster.start().leader()
         over = threading.Event()
         unexpected = []
@@ -203,7 +205,7 @@ def test_rows_56_57_and_90_leadership_goes_to_whom_it_is_given_while_commands_ar
         cluster.check_nothing_lost()
 
 
-def test_row_59_another_address_than_the_members_own_is_refused(trio):
+def test_row_59_transfer_to_wrong_address_is_rejected(trio):
     leader = trio.leader()
     target = trio.followers(leader)[0]
 
@@ -213,29 +215,29 @@ def test_row_59_another_address_than_the_members_own_is_refused(trio):
     trio.write(1)
 
 
-def test_row_62_while_it_hands_over_a_leader_takes_nothing(trio):
+def test_row_62_leader_rejects_requests_during_transfer(trio):
     leader = trio.leader()
     target = trio.followers(leader)[0]
     trio.network.drop(dst=target.address, when=lambda message: bool(getattr(message, "entries", ())))
     trio.write(1, among=[leader.id])
-    handing_over = leader.raft.leadership_transfer(target.id)
+    transfer = leader.raft.leadership_transfer(target.id)
 
-    for ask in (
+    for call in (
         lambda: leader.raft.apply(b"x"),
         lambda: leader.raft.barrier(),
         lambda: leader.raft.leadership_transfer(),
     ):
-        assert isinstance(ask().exception(PATIENCE), LeadershipTransferInProgressError)
+        assert isinstance(call().exception(PATIENCE), LeadershipTransferInProgressError)
     assert leader.raft.verify_leader().exception(PATIENCE) is None
-    change = leader.raft.add_nonvoter("n9", "n9:1")  # waits for its turn
+    change = leader.raft.add_nonvoter("n9", "n9:1")  # is queued during the transfer
     trio.network.heal()
 
-    handing_over.result(PATIENCE)
+    transfer.result(PATIENCE)
     assert isinstance(change.exception(PATIENCE), NotAppliedError)
 
 
 def test_rows_79_84_and_85_a_cluster_grows_loses_servers_and_shrinks_again():
-    settings = config(CALM, snapshot_threshold=20, snapshot_interval=0.02, trailing_logs=5)
+    settings = config(STABLE_TIMEOUT, snapshot_threshold=20, snapshot_interval=0.02, trailing_logs=5)
     with Cluster(["n1"], settings=settings, make_snapshots=InmemSnapshotStore) as cluster:
         cluster.start().write(10)
         for id in ("n2", "n3", "n4", "n5"):
@@ -266,7 +268,7 @@ def test_rows_79_84_and_85_a_cluster_grows_loses_servers_and_shrinks_again():
         assert set(members_of(cluster.leader(two).raft)) == set(left)
 
 
-def test_row_87_a_server_that_is_removed_while_it_is_cut_off_disturbs_nobody_later(trio):
+def test_row_87_server_removed_while_partitioned_does_not_disrupt_the_cluster(trio):
     leader = trio.leader()
     away = trio.followers(leader)[0]
     trio.cut_off(away.id)
@@ -283,11 +285,11 @@ def test_row_87_a_server_that_is_removed_while_it_is_cut_off_disturbs_nobody_lat
     assert leader.raft.term == term
 
 
-# -- 172 to 181: a thousand messages of each kind ------------------------------------------------
+# Rows 172 to 181: a thousand random messages of each type
 
 
-class Draw:
-    """Values that may stand in a message."""
+class RandomValues:
+    """A generator of random message field values."""
 
     def __init__(self, seed):
         self.rng = random.Random(seed)
@@ -319,7 +321,7 @@ class Draw:
         return Configuration(servers)
 
 
-def drawn(kind, d):
+def random_message(kind, d):
     header, n = d.header(), d.number
     return {
         AppendEntriesRequest: lambda: kind(
@@ -339,7 +341,7 @@ def drawn(kind, d):
     }[kind]()
 
 
-def there_and_back(message):
+def round_trip(message):
     kind = type(message)
     if kind is InstallSnapshotRequest:
         return wire_snapshots.decode_install_snapshot(wire_snapshots.encode_install_snapshot(message))[0]
@@ -370,11 +372,11 @@ KINDS = [
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_rows_172_to_181_whatever_a_message_holds_arrives(kind):
-    d = Draw(kind.__name__)
+def test_rows_172_to_181_every_message_field_survives_a_round_trip(kind):
+    d = RandomValues(kind.__name__)
     for _ in range(1000):
-        sent = drawn(kind, d)
-        got = there_and_back(sent)
+        sent = random_message(kind, d)
+        got = round_trip(sent)
         if kind is AppendEntriesRequest:
             assert list(got.entries) == list(sent.entries)
             assert (got.header, got.term, got.prev_log_entry) == (sent.header, sent.term, sent.prev_log_entry)
@@ -384,8 +386,8 @@ def test_rows_172_to_181_whatever_a_message_holds_arrives(kind):
             assert got == sent
 
 
-def test_row_131_an_address_is_the_same_text_on_both_sides():
-    d = Draw("addresses")
+def test_row_131_address_survives_a_round_trip():
+    d = RandomValues("addresses")
     for _ in range(200):
         header = d.header()
-        assert there_and_back(TimeoutNowResponse(header)).header == header
+        assert round_trip(TimeoutNowResponse(header)).header == header

@@ -1,4 +1,4 @@
-"""Rows 91 to 106 of the conformance list: commitment, configurations, and how they change."""
+"""Conformance rows 91 to 106 (see README.md): commitment, configurations and membership changes."""
 
 import copy
 
@@ -22,11 +22,11 @@ from tests.support.nodes import server, voters
 VOTER, NONVOTER, STAGING = Suffrage.VOTER, Suffrage.NONVOTER, Suffrage.STAGING
 
 
-# -- 91 to 97: what is committed ---------------------------------------------------------------
+# Rows 91 to 97: commitment
 
 
 def leading(*names):
-    """A leader without threads, in a cluster of ``names``, whose no-op is entry 2."""
+    """Return the node and role of a threadless leader of the voters ``names``. Its no-op is entry 2."""
     node = server("1", term=2, configuration=voters(*names))
     node.spawn = lambda name, run: None
     node.snapshots = None
@@ -43,7 +43,7 @@ def change(node, leader, *names):
     leader.append_configuration(voters(*names), IndexFuture(node.runtime))
 
 
-def test_91_what_peers_hold_is_remembered_when_the_voters_change():
+def test_91_match_indexes_are_kept_when_the_voters_change():
     node, leader = leading("s1", "s2", "s3", "s4", "s5")
     matched(leader, "s2", 2)
     matched(leader, "s3", 2)
@@ -55,13 +55,13 @@ def test_91_what_peers_hold_is_remembered_when_the_voters_change():
     matched(leader, "s3", 3)
     assert node.state.commit_index == 3
     change(node, leader, "s1", "s2", "s3")  # entry 4
-    matched(leader, "s4", 4)  # no voter any more
+    matched(leader, "s4", 4)  # s4 is no longer a voter
     assert node.state.commit_index == 3
     matched(leader, "s2", 4)
     assert node.state.commit_index == 4
 
 
-def test_92_a_lower_match_is_ignored():
+def test_92_lower_match_index_is_ignored():
     node, leader = leading("s1", "s2", "s3", "s4", "s5")
     change(node, leader, "s1", "s2", "s3", "s4", "s5")
     matched(leader, "s2", 3)
@@ -73,7 +73,7 @@ def test_92_a_lower_match_is_ignored():
     assert node.state.commit_index == 3
 
 
-def test_93_nobody_else_commits_anything():
+def test_93_nonvoter_match_index_commits_nothing():
     node, leader = leading("s1", "s2", "s3")
     nonvoter = Server("s4", "s4", NONVOTER)
     entry = Configuration((*voters("s1", "s2", "s3").servers, nonvoter))
@@ -98,7 +98,7 @@ def test_93_nobody_else_commits_anything():
         ([30, 30, 20, 20], 20),
     ],
 )
-def test_94_the_arithmetic_of_majorities(matches, commit):
+def test_94_commit_index_is_the_quorum_match_index(matches, commit):
     for order in (matches, matches[::-1]):
         assert leader_commit_index(0, order, 1) == commit
 
@@ -111,11 +111,11 @@ def test_95_nothing_is_committed_before_the_first_entry_of_the_leaders_term(matc
 
 
 @pytest.mark.parametrize("before", [0, 7])
-def test_96_without_voters_nothing_more_is_committed(before):
+def test_96_commit_index_does_not_advance_without_voters(before):
     assert leader_commit_index(before, [], 1) == before
 
 
-def test_97_a_voter_alone_commits_what_it_has_written():
+def test_97_single_voter_commits_its_own_writes():
     node, _ = leading("s1")
 
     assert node.state.commit_index == 2
@@ -123,12 +123,12 @@ def test_97_a_voter_alone_commits_what_it_has_written():
     assert leader_commit_index(0, [3], 4) == 0
 
 
-# -- 98 to 101: values -------------------------------------------------------------------------
+# Rows 98 to 101: configuration values
 
 SAMPLE = Configuration((Server("a", "a:1"), Server("b", "b:1", NONVOTER), Server("c", "c:1", STAGING)))
 
 
-def test_98_a_configuration_cannot_be_changed_so_nobody_needs_a_copy():
+def test_98_configuration_is_immutable():
     listed = [Server("a", "a:1")]
     configuration = Configuration(listed)
     listed.append(Server("b", "b:1"))
@@ -142,7 +142,7 @@ def test_98_a_configuration_cannot_be_changed_so_nobody_needs_a_copy():
     assert hash(copy.deepcopy(SAMPLE)) == hash(SAMPLE)
 
 
-def test_99_latest_and_committed_cannot_be_changed_either():
+def test_99_latest_and_committed_configurations_are_immutable():
     both = Configurations(SAMPLE, 2, voters("a"), 1)
 
     with pytest.raises(AttributeError):
@@ -152,7 +152,7 @@ def test_99_latest_and_committed_cannot_be_changed_either():
 
 
 @pytest.mark.parametrize(("id", "votes"), [("a", True), ("b", False), ("c", False), ("x", False)])
-def test_100_only_a_voter_votes(id, votes):
+def test_100_is_voter_is_true_only_for_voters(id, votes):
     assert SAMPLE.is_voter(id) is votes
 
 
@@ -167,22 +167,22 @@ def test_100_only_a_voter_votes(id, votes):
         ((Server("a", "a:1"), Server("b", "a:1", STAGING)), "same address a:1"),
     ],
 )
-def test_101_a_configuration_that_cannot_work_is_refused(servers, reason):
+def test_101_invalid_configuration_is_rejected(servers, reason):
     with pytest.raises(ConfigError, match=reason):
         check_configuration(Configuration(servers))
 
 
-# -- 102 to 104: changes -----------------------------------------------------------------------
+# Rows 102 to 104: membership changes
 
 THREE = Configuration((Server("v", "v:1"), Server("s", "s:1", STAGING), Server("n", "n:1", NONVOTER)))
 PAIR = voters("v", "w")
 ALONE = voters("v")
-NOBODY = Configuration()
+EMPTY = Configuration()
 UNKNOWN = "there is no server"
 
 TRANSITIONS = [
-    # (before, change, id, suffrage afterwards, or the reason why not)
-    (NOBODY, Change.ADD_VOTER, "v", VOTER),
+    # (configuration, change, server ID, resulting suffrage or expected error)
+    (EMPTY, Change.ADD_VOTER, "v", VOTER),
     (ALONE, Change.ADD_VOTER, "x", VOTER),
     (ALONE, Change.ADD_VOTER, "v", VOTER),
     (PAIR, Change.ADD_VOTER, "w", VOTER),
@@ -190,7 +190,7 @@ TRANSITIONS = [
     (THREE, Change.ADD_VOTER, "s", VOTER),
     (THREE, Change.ADD_VOTER, "n", VOTER),
     (THREE, Change.ADD_VOTER, "x", VOTER),
-    (NOBODY, Change.ADD_NONVOTER, "v", "at least one voter"),
+    (EMPTY, Change.ADD_NONVOTER, "v", "at least one voter"),
     (ALONE, Change.ADD_NONVOTER, "x", NONVOTER),
     (ALONE, Change.ADD_NONVOTER, "v", VOTER),
     (THREE, Change.ADD_NONVOTER, "v", VOTER),
@@ -216,7 +216,7 @@ TRANSITIONS = [
     TRANSITIONS,
     ids=lambda value: value.value if isinstance(value, Change) else None,
 )
-def test_102_every_change_of_every_kind_of_server(before, kind, id, after):
+def test_102_next_configuration_for_every_change_and_suffrage(before, kind, id, after):
     adds = kind in (Change.ADD_VOTER, Change.ADD_NONVOTER)
     asked = MembershipChange(kind, id, "new:1" if adds else "")
     if isinstance(after, str):
@@ -237,7 +237,7 @@ def test_102_every_change_of_every_kind_of_server(before, kind, id, after):
     assert len(TRANSITIONS) == 26
 
 
-def test_103_a_change_can_be_bound_to_the_configuration_it_was_decided_upon():
+def test_103_change_with_stale_prev_index_is_rejected():
     add = dict(kind=Change.ADD_VOTER, id="x", address="x:1")
 
     with pytest.raises(ConfigError, match=r"configuration changed since 1 \(latest is 2\)"):
@@ -247,20 +247,20 @@ def test_103_a_change_can_be_bound_to_the_configuration_it_was_decided_upon():
         assert next_configuration(ALONE, 2, MembershipChange(**add, prev_index=prev_index)).is_voter("x")
 
 
-def test_104_a_change_is_checked_by_what_it_makes():
+def test_104_change_that_yields_an_invalid_configuration_is_rejected():
     with pytest.raises(ConfigError, match=r"add_nonvoter\('x', 'x:1'\) would result in.*at least one voter"):
-        next_configuration(NOBODY, 1, MembershipChange(Change.ADD_NONVOTER, "x", "x:1"))
+        next_configuration(EMPTY, 1, MembershipChange(Change.ADD_NONVOTER, "x", "x:1"))
 
 
-# -- 105, 106: bytes ---------------------------------------------------------------------------
+# Rows 105 and 106: encoding
 
 
-def test_105_peers_are_the_addresses_of_the_voters():
+def test_105_encoded_peers_are_the_voter_addresses():
     assert decode_peers(encode_peers(SAMPLE)) == Configuration((Server("a:1", "a:1"),))
     with pytest.raises(CorruptStoreError):
         decode_peers(b"\x01\x02\x03")
 
 
-def test_106_a_configuration_is_read_back_as_it_was():
-    for configuration in (SAMPLE, THREE, PAIR, NOBODY):
+def test_106_configuration_survives_a_round_trip():
+    for configuration in (SAMPLE, THREE, PAIR, EMPTY):
         assert decode_configuration(encode_configuration(configuration)) == configuration

@@ -1,6 +1,6 @@
-"""Known defects of hashicorp/raft that callers meet: futures, reads, transfers, the end; not here.
+"""Regression tests for known hashicorp/raft defects in futures, reads, leadership transfer and shutdown.
 
-Each test is named after the item of the list in README.md beside this file.
+Each test name starts with the defect's ID in README.md.
 """
 
 import pytest
@@ -45,16 +45,16 @@ from tests.support.nodes import (
     vote_request,
 )
 
-# -- F: what a future says, and when -----------------------------------------------------------
+# F: futures
 
 
-def test_fix_F1_the_outcome_of_a_command_that_a_restore_aborted_is_unknown():
-    """It may be on a majority, and come back if the leader dies before the restore is committed."""
+def test_fix_F1_command_aborted_by_restore_has_unknown_outcome():
+    """The command may be on a quorum, and survive if the leader fails before the restore commits."""
     assert issubclass(AbortedByRestoreError, OutcomeUnknownError)
     assert not issubclass(AbortedByRestoreError, NotAppliedError)
 
 
-ON_A_LEADER = {
+API_CALLS = {
     "apply": lambda raft: raft.apply(b"x"),
     "barrier": lambda raft: raft.barrier(),
     "verify_leader": lambda raft: raft.verify_leader(),
@@ -71,46 +71,46 @@ ON_A_LEADER = {
 
 @pytest.mark.parametrize("last", ["apply", "leadership_transfer"])
 def test_fix_F3_every_future_is_resolved_when_a_leader_shuts_down(last):
-    """Go leaves those in its buffers for ever: some thousands of 42 000."""
+    """hashicorp/raft never resolves the futures left in its buffers (several thousand out of 42,000)."""
     with stage() as s:
         s.make_it_lead()
         s.raft.apply(b"first").result(PATIENCE)
         s.s2.mute = s.s3.mute = True
-        names = [name for name in ON_A_LEADER if name != last] + [last]
+        names = [name for name in API_CALLS if name != last] + [last]
 
-        futures = [ON_A_LEADER[name](s.raft) for name in names for _ in range(3)]
+        futures = [API_CALLS[name](s.raft) for name in names for _ in range(3)]
         s.raft.shutdown().result(PATIENCE)
 
         assert all(future.done() for future in futures)
 
 
-def test_fix_F3_what_the_main_thread_has_not_looked_at_yet_is_resolved_too():
+def test_fix_F3_shutdown_resolves_requests_still_queued_for_the_main_thread():
     store = StallingStore()
     with stage(store=store, max_uncommitted_entries=1) as s:
         s.make_it_lead()
         s.raft.apply(b"first").result(PATIENCE)
-        s.s2.holds_appends = s.s3.holds_appends = True  # so that there is no room, and commands wait
+        s.s2.holds_appends = s.s3.holds_appends = True  # fills the in-flight limit, so commands queue up
         store.open.clear()
         s.raft.apply(b"keeps the main thread in its write")
         assert store.stalled.wait(PATIENCE)
 
-        futures = [ask(s.raft) for ask in ON_A_LEADER.values() for _ in range(20)]
-        over = s.raft.shutdown()
-        futures += [ask(s.raft) for ask in ON_A_LEADER.values()]  # behind it in the queue
+        futures = [call(s.raft) for call in API_CALLS.values() for _ in range(20)]
+        shutdown = s.raft.shutdown()
+        futures += [call(s.raft) for call in API_CALLS.values()]  # queued after the shutdown
         store.open.set()
 
-        over.result(PATIENCE)
+        shutdown.result(PATIENCE)
         assert [future for future in futures if not future.done()] == []
 
 
-def test_fix_F3_a_transfer_that_waits_for_the_next_leader_is_resolved_too():
+def test_fix_F3_shutdown_resolves_transfer_that_waits_for_the_next_leader():
     with stage() as s:
         s.make_it_lead()
         s.raft.apply(b"first").result(PATIENCE)
         future = s.raft.leadership_transfer("s2")
-        eventually(lambda: s.s2.received(TimeoutNowRequest), "it is told to stand")
+        eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 receives TimeoutNow")
         s.s2.sends(vote_request(s.raft.term + 1, last=(99, 99), transfer=True))
-        eventually(lambda: s.raft.state is RaftState.FOLLOWER, "it has stepped down")
+        eventually(lambda: s.raft.state is RaftState.FOLLOWER, "s1 has stepped down")
         assert not future.done()
 
         s.raft.shutdown().result(PATIENCE)
@@ -118,7 +118,7 @@ def test_fix_F3_a_transfer_that_waits_for_the_next_leader_is_resolved_too():
         assert future.done()
 
 
-def test_fix_F3_what_is_committed_and_not_applied_yet_is_resolved_as_unknown():
+def test_fix_F3_shutdown_fails_unapplied_commands_with_unknown_outcome():
     fsm = GatedFSM()
     with stage(fsm=fsm) as s:
         s.make_it_lead()
@@ -126,16 +126,16 @@ def test_fix_F3_what_is_committed_and_not_applied_yet_is_resolved_as_unknown():
         assert fsm.inside.wait(PATIENCE)
         eventually(lambda: s.raft.commit_index >= 52, "all are committed")
 
-        over = s.raft.shutdown()
+        shutdown = s.raft.shutdown()
         fsm.gate.set()
 
-        over.result(PATIENCE)
+        shutdown.result(PATIENCE)
         errors = [future.exception(0) for future in futures]
         failed = [error for error in errors if error is not None]
         assert all(isinstance(error, RaftShutdownError) and error.outcome_unknown for error in failed)
 
 
-def test_fix_F4_a_wait_may_end_and_the_command_goes_on():
+def test_fix_F4_result_timeout_does_not_cancel_the_command():
     with stage() as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
@@ -150,7 +150,7 @@ def test_fix_F4_a_wait_may_end_and_the_command_goes_on():
         assert future.result(PATIENCE) == b"B"
 
 
-def test_fix_F4_the_timeout_of_apply_is_for_the_queue_and_certainly_not_applied():
+def test_fix_F4_apply_timeout_covers_only_enqueueing_and_means_not_applied():
     store = StallingStore()
     with stage(store=store, max_proposals=1) as s:
         s.make_it_lead()
@@ -169,11 +169,11 @@ def test_fix_F4_the_timeout_of_apply_is_for_the_queue_and_certainly_not_applied(
         assert b"no room" not in [log.data for log in s.fsm.applied]
 
 
-# -- G: proof of leadership --------------------------------------------------------------------
+# G: leadership verification and reads
 
 
 class Rounds:
-    """ReadRounds with the contacts that a test says."""
+    """A harness for ``ReadIndexRounds`` in which the test sets the peers' contact times."""
 
     def __init__(self, *contacts):
         self.node = server("1")
@@ -198,20 +198,20 @@ class Rounds:
 INF = float("inf")
 
 
-def test_fix_G3_answers_to_requests_from_before_the_question_prove_nothing():
+def test_fix_G3_responses_to_earlier_heartbeats_do_not_verify_leadership():
     r = Rounds(INF, 0.0, 0.0)
 
     r.verify(at=10.0)
-    assert r.beats == 1  # it does not wait for the next heartbeat
+    assert r.beats == 1  # a heartbeat is sent immediately
     r.hear(INF, 9.9, 9.9)
-    r.hear(INF, 10.0, 10.0)  # sent at that very instant: perhaps before the question
+    r.hear(INF, 10.0, 10.0)  # sent at the same instant, so possibly before the request
     assert r.answers == []
 
     r.hear(INF, 10.1, 0.0)
     assert len(r.answers) == 1
 
 
-def test_fix_G3_each_question_needs_answers_of_its_own():
+def test_fix_G3_each_verification_needs_heartbeats_sent_after_it():
     r = Rounds(INF, 0.0, 0.0)
     r.verify(at=10.0)
     r.verify(at=20.0)
@@ -225,8 +225,8 @@ def test_fix_G3_each_question_needs_answers_of_its_own():
     assert r.leadership.asked_at == INF
 
 
-def test_fix_G3_only_voters_count():
-    """Go: three voters and two non-voters; cut off from both other voters, it is still 'verified'."""
+def test_fix_G3_only_voters_count_toward_verification():
+    """In hashicorp/raft, two non-voters can verify a leader that is partitioned from both other voters."""
     nonvoters = tuple(Server(id, id, Suffrage.NONVOTER) for id in ("n4", "n5"))
     five = Configuration((Server("s1", "s1"), Server("s2", "s2"), Server("s3", "s3"), *nonvoters))
     node = server("1", term=2, configuration=five)
@@ -248,22 +248,22 @@ def test_fix_G3_only_voters_count():
     assert len(answers) == 1
 
 
-def test_fix_G4_a_read_index_waits_for_the_leaders_first_own_commit():
-    """Before it the commit index may be behind what an earlier leader acknowledged."""
+def test_fix_G4_read_index_waits_for_the_leaders_first_commit():
+    """Until then, the commit index may lag behind writes that an earlier leader acknowledged."""
     with stage() as s:
         s.s2.holds_appends = s.s3.holds_appends = True
         s.make_it_lead()
-        eventually(lambda: s.s2.held and s.s3.held, "the no-op is on its way")
+        eventually(lambda: s.s2.held and s.s3.held, "the no-op is in flight")
 
         future = s.raft.read_index()
-        s.raft.verify_leader().result(PATIENCE)  # a majority answers, and that is not enough
+        s.raft.verify_leader().result(PATIENCE)  # a quorum responds, which is not sufficient
         assert not future.done()
         s.s2.let_go()
 
         assert future.result(PATIENCE) >= s.store.last_index()
 
 
-def test_fix_G4_a_read_index_is_given_when_it_is_applied_here():
+def test_fix_G4_read_index_resolves_once_applied_locally():
     fsm = GatedFSM()
     with stage(fsm=fsm) as s:
         s.make_it_lead()
@@ -279,7 +279,7 @@ def test_fix_G4_a_read_index_is_given_when_it_is_applied_here():
         assert s.raft.applied_index >= written.index
 
 
-def test_fix_G4_a_follower_that_is_behind_the_read_index_applies_first():
+def test_fix_G4_lagging_follower_applies_up_to_the_read_index_first():
     with stage() as s:
         commands = [Log(index, 2, LogType.COMMAND, b"%d" % index) for index in range(2, 6)]
         s.s2.sends(append_request(2, prev=(1, 1), logs=commands, commit=3))
@@ -292,7 +292,7 @@ def test_fix_G4_a_follower_that_is_behind_the_read_index_applies_first():
         s.s2.answer = confirms
         future = s.raft.read_index()
         runner = s.raft._node.context.fsm
-        eventually(lambda: runner._reads or future.done(), "the leader has answered")
+        eventually(lambda: runner._reads or future.done(), "the leader has responded")
         assert not future.done()
 
         s.s2.sends(append_request(2, prev=(5, 2), commit=5))
@@ -301,11 +301,11 @@ def test_fix_G4_a_follower_that_is_behind_the_read_index_applies_first():
         assert s.raft.applied_index == 5
 
 
-# -- I: handing over ---------------------------------------------------------------------------
+# I: leadership transfer
 
 
-def test_fix_I6_a_target_without_a_vote_is_refused_and_nothing_is_disturbed():
-    """Go lets it burn a term, deposes the leader, and reports success."""
+def test_fix_I6_transfer_to_nonvoter_is_rejected_without_disruption():
+    """In hashicorp/raft, the non-voter increments the term, the leader steps down, and the call succeeds."""
     with stage() as s:
         s.make_it_lead()
         s.raft.add_nonvoter("n4", "n4:1").result(PATIENCE)
@@ -319,12 +319,12 @@ def test_fix_I6_a_target_without_a_vote_is_refused_and_nothing_is_disturbed():
 
 
 @pytest.mark.parametrize(("winner", "succeeds"), [("s2", True), ("s3", False)])
-def test_fix_I6_a_transfer_succeeds_when_its_target_leads_and_not_when_another_does(winner, succeeds):
+def test_fix_I6_transfer_succeeds_only_if_its_target_becomes_leader(winner, succeeds):
     node = server("1", term=2)
     future = RaftFuture(node.runtime)
     node.watch_transfer(future, "s2", term=2, deadline=node.runtime.at + 60)
 
-    node.heard_leader(append_request(2, leader="s1"))  # nobody new
+    node.heard_leader(append_request(2, leader="s1"))  # not a new leader
     node.heard_leader(append_request(4, leader=winner))
     node.notifier.stop()
     node.notifier.run()
@@ -336,10 +336,10 @@ def test_fix_I6_a_transfer_succeeds_when_its_target_leads_and_not_when_another_d
             future.result(0)
 
 
-def test_fix_I6_a_transfer_whose_target_never_leads_fails():
+def test_fix_I6_transfer_fails_if_its_target_never_becomes_leader():
     node = server("1", term=2)
-    told = []
-    node.spawn = lambda name, run: told.append(name)
+    spawned = []
+    node.spawn = lambda name, run: spawned.append(name)
     node.snapshots = None
     leader = Leader(node)
     leader._begin()
@@ -347,7 +347,7 @@ def test_fix_I6_a_transfer_whose_target_never_leads_fails():
     future = RaftFuture(node.runtime)
 
     leader._transfers.begin(TransferRequested(future, "s2", None))
-    assert "transfer-s2" in told  # it takes the call to stand, and does nothing
+    assert "transfer-s2" in spawned  # the target receives TimeoutNow but does nothing
     node.runtime.at += 60
     leader._transfers.expire()
     node.notifier.stop()
@@ -355,15 +355,15 @@ def test_fix_I6_a_transfer_whose_target_never_leads_fails():
 
     with pytest.raises(TransferFailedError, match="s2 was sent TimeoutNow but did not become leader in time"):
         future.result(0)
-    assert not leader._transfers.is_active  # it takes commands again
+    assert not leader._transfers.is_active  # the leader accepts commands again
 
 
-def test_fix_I6_commands_during_a_transfer_are_certainly_not_applied():
+def test_fix_I6_command_during_transfer_fails_as_not_applied():
     with stage() as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
         s.s2.holds_appends = True
-        s.raft.apply(b"b").result(PATIENCE)  # s2 lacks it, so the transfer waits
+        s.raft.apply(b"b").result(PATIENCE)  # s2 lacks this entry, so the transfer waits
         s.raft.leadership_transfer("s2")
 
         error = s.raft.apply(b"c").exception(PATIENCE)
@@ -373,28 +373,31 @@ def test_fix_I6_commands_during_a_transfer_are_certainly_not_applied():
         assert b"c" not in [log.data for log in s.s3.received_entries()]
 
 
-# -- J: the end, and limits --------------------------------------------------------------------
+# J: shutdown and limits
 
 
-def test_fix_J9_shutdown_does_not_wait_for_peers_that_never_answer():
-    """Go waits for its replicators first, and those for calls without a deadline."""
-    patient = dict(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0)
-    with stage(**patient) as s:
+def test_fix_J9_shutdown_does_not_wait_for_unresponsive_peers():
+    """hashicorp/raft waits for its replication goroutines, which can block in calls without a deadline."""
+    long_timeouts = dict(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0)
+    with stage(**long_timeouts) as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
 
-        def heartbeats(peer):  # counted, because news of the commit may follow the last one
+        # Count heartbeats, because a commit index update may arrive after the last one.
+        def heartbeats(peer):
             return sum(request.is_heartbeat for request in peer.received(AppendEntriesRequest))
 
         before = {peer: heartbeats(peer) for peer in (s.s2, s.s3)}
         s.s2.mute = s.s3.mute = True
-        s.raft.verify_leader()  # sends a heartbeat at once, which nobody answers
-        eventually(lambda: all(heartbeats(peer) > before[peer] for peer in before), "a call is under way")
+        s.raft.verify_leader()  # sends a heartbeat immediately, which gets no response
+        eventually(
+            lambda: all(heartbeats(peer) > before[peer] for peer in before), "a heartbeat is in flight"
+        )
 
         s.raft.shutdown().result(PATIENCE)
 
 
-def test_fix_J9_a_second_shutdown_waits_as_the_first_does():
+def test_fix_J9_second_shutdown_also_waits_for_completion():
     fsm = GatedFSM()
     with stage(fsm=fsm) as s:
         s.make_it_lead()
@@ -410,7 +413,7 @@ def test_fix_J9_a_second_shutdown_waits_as_the_first_does():
         second.result(PATIENCE)
 
 
-def test_fix_J12_a_command_that_no_message_could_carry_is_refused_before_it_is_in_any_log():
+def test_fix_J12_oversized_command_is_rejected_before_it_is_appended():
     with stage(max_command_bytes=100) as s:
         s.make_it_lead()
         s.raft.apply(b"x" * 100).result(PATIENCE)
@@ -422,8 +425,8 @@ def test_fix_J12_a_command_that_no_message_could_carry_is_refused_before_it_is_i
         assert s.raft.last_index == before
 
 
-def test_top_finding_10_the_index_of_a_configuration_is_the_real_one():
-    """Go's is always 0, so that nobody can use it as prev_index."""
+def test_top_finding_10_configuration_reports_its_log_index():
+    """hashicorp/raft always reports 0, which is useless as ``prev_index``."""
     with stage() as s:
         s.make_it_lead()
         assert s.raft.get_configuration().index == 1
@@ -435,7 +438,7 @@ def test_top_finding_10_the_index_of_a_configuration_is_the_real_one():
         assert s.raft.stats()["latest_configuration_index"] == str(future.index)
 
 
-def test_keep_F1_a_follower_refuses_what_it_never_appended():
+def test_keep_F1_apply_on_follower_fails_as_not_applied():
     with stage() as s:
         error = s.raft.apply(b"a").exception(PATIENCE)
 

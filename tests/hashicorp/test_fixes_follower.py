@@ -1,6 +1,6 @@
-"""Known defects of hashicorp/raft on the receiving side of RPCs, and that they are not here.
+"""Regression tests for known hashicorp/raft defects in the handling of incoming RPCs.
 
-Each test is named after the item of the list in README.md beside this file.
+Each test name starts with the defect's ID in README.md.
 """
 
 from types import SimpleNamespace
@@ -35,13 +35,13 @@ from tests.support.threads import in_thread
 
 
 def following(leader="s2", drawn="111", term=3, **how):
-    """A follower that has just heard from ``leader``."""
+    """Return a follower that has just received a heartbeat from ``leader``."""
     node = server(drawn, term=term, **how)
     on_append_entries(node, append_request(term, leader=leader))
     return node
 
 
-# -- A: who may change what --------------------------------------------------------------------
+# A: only the main thread changes state
 
 
 def later_term(node):
@@ -63,7 +63,7 @@ def a_leader_here(node):
 
 
 @pytest.mark.parametrize("situation", [later_term, another_leader, a_candidate_here, a_leader_here])
-def test_fix_A5_a_heartbeat_that_could_change_anything_is_left_to_the_main_thread(situation):
+def test_fix_A5_heartbeat_that_could_change_state_is_left_to_the_main_thread(situation):
     node = following()
     heartbeat = situation(node)
     before = (node.state.ballot, node.state.role, node.state.leader, node.state.last_contact)
@@ -74,7 +74,7 @@ def test_fix_A5_a_heartbeat_that_could_change_anything_is_left_to_the_main_threa
     assert (node.state.ballot, node.state.role, node.state.leader, node.state.last_contact) == before
 
 
-def test_fix_A5_a_leader_appends_in_the_term_it_was_elected_in_and_no_other():
+def test_fix_A5_leader_appends_only_in_the_term_of_its_election():
     store = StallingStore()
     with stage(store=store) as s:
         s.make_it_lead()
@@ -86,17 +86,17 @@ def test_fix_A5_a_leader_appends_in_the_term_it_was_elected_in_and_no_other():
         s.raft.apply(b"waits")
 
         heard = in_thread(lambda: s.s3.sends(append_request(term + 1, leader="s3")))
-        assert s.raft.term == term  # whoever hears of the later term has to wait for the main thread
+        assert s.raft.term == term  # the request with the later term must wait for the main thread
         store.open.set()
 
         heard()
-        eventually(lambda: s.raft.term == term + 1, "it follows the later leader")
+        eventually(lambda: s.raft.term == term + 1, "s1 adopts the later term")
         own = [store.get_log(index) for index in range(2, store.last_index() + 1)]
         assert {log.term for log in own} == {term}
 
 
 @pytest.mark.parametrize("version", [-1, 4, 99])
-def test_fix_A6_the_fast_path_looks_at_the_protocol_version_too(version):
+def test_fix_A6_heartbeat_fast_path_checks_the_protocol_version(version):
     node = following()
     heartbeat = append_request(3)
     header = RpcHeader("s2", "s2", version)
@@ -106,22 +106,22 @@ def test_fix_A6_the_fast_path_looks_at_the_protocol_version_too(version):
     assert isinstance(answer_request(node, heartbeat), UnsupportedProtocolError)
 
 
-# -- B: votes ----------------------------------------------------------------------------------
+# B: votes
 
 
-def test_fix_B11_a_new_term_never_comes_with_an_old_vote():
-    """The torn record: the term of the new election beside the vote of the one before."""
+def test_fix_B11_new_term_is_never_stored_with_an_old_vote():
+    """Guards against a torn write that pairs the new term with the previous term's vote."""
     store = FailingStore()
     store.store_logs(entries("3333333333"))
     node = server(term=5, voted_for="s2", store=store)
 
-    for _ in range(2):  # the second time nothing but the record could speak for it
+    for _ in range(2):  # the second iteration relies on the persisted state alone
         assert not on_request_vote(node, vote_request(6, last=(1, 1))).granted
         node = restarted(node, store)
         assert node.state.ballot == Ballot(6, None)
 
 
-def test_fix_B11_term_and_vote_are_one_write():
+def test_fix_B11_term_and_vote_are_persisted_in_one_write():
     store = FailingStore()
     store.store_logs(entries("11"))
     node = server(term=5, voted_for="s3", store=store)
@@ -133,7 +133,7 @@ def test_fix_B11_term_and_vote_are_one_write():
     assert restarted(node, store).state.ballot == Ballot(6, "s2")
 
 
-def test_fix_B11_a_write_that_fails_leaves_neither_half():
+def test_fix_B11_failed_write_persists_neither_term_nor_vote():
     store = FailingStore()
     node = server(term=5, voted_for="s3", store=store)
     store.error = OSError("the disk is gone")
@@ -145,7 +145,7 @@ def test_fix_B11_a_write_that_fails_leaves_neither_half():
     assert node.state.ballot == restarted(node, store).state.ballot == Ballot(5, "s3")
 
 
-def test_fix_B12_a_vote_is_for_a_server_and_not_for_an_address():
+def test_fix_B12_vote_is_recorded_by_server_id_not_address():
     node = server("11", term=2)
     at_a = vote_request(3, last=(2, 1), candidate="s2")
     assert on_request_vote(node, at_a).granted
@@ -158,10 +158,10 @@ def test_fix_B12_a_vote_is_for_a_server_and_not_for_an_address():
     assert node.state.ballot.voted_for == "s2"
 
 
-# -- E: entries --------------------------------------------------------------------------------
+# E: log entries
 
 
-def test_fix_E7_a_replacement_that_fails_leaves_the_log_as_it_is_stored():
+def test_fix_E7_failed_replacement_leaves_the_log_unchanged():
     store = FailingStore()
     store.store_logs(entries("11222"))
     node = server(term=3, store=store)
@@ -177,7 +177,7 @@ def test_fix_E7_a_replacement_that_fails_leaves_the_log_as_it_is_stored():
 
 
 @pytest.mark.parametrize("committed", [3, 4, 5])
-def test_fix_E8_what_is_committed_is_never_cut_off(committed):
+def test_fix_E8_committed_entries_are_never_truncated(committed):
     node = server("11111", term=2)
     node.state.commit_index = committed
 
@@ -189,22 +189,22 @@ def test_fix_E8_what_is_committed_is_never_cut_off(committed):
     assert terms(node.state.log) == "11111"
 
 
-def test_fix_E10_a_follower_commits_what_the_request_proves_and_not_its_own_leftovers():
-    """Go: duplicates of 3 and 4 with commit index 8 commit and apply the stale 5 to 8."""
+def test_fix_E10_follower_commits_only_entries_verified_by_the_request():
+    """In hashicorp/raft, duplicates of entries 3 and 4 with commit index 8 apply the stale entries 5 to 8."""
     node = server("11111111", term=2)
 
-    answer = on_append_entries(node, append_request(2, prev=(2, 1), logs=entries("11", first=3), commit=8))
+    response = on_append_entries(node, append_request(2, prev=(2, 1), logs=entries("11", first=3), commit=8))
 
-    assert answer.success
+    assert response.success
     assert node.state.commit_index == 4
 
 
-# -- H: snapshots ------------------------------------------------------------------------------
+# H: snapshots
 
 MEMBERS = Configuration((*S1_TO_S3.servers, Server("s4", "s4", Suffrage.NONVOTER)))
 
 
-def offered(index, snapshot_term, term=5, leader="s2"):
+def snapshot_request(index, snapshot_term, term=5, leader="s2"):
     return InstallSnapshotRequest(
         RpcHeader(leader, leader), term, index, snapshot_term, MEMBERS, min(index, 2), 10
     )
@@ -217,7 +217,7 @@ def meta_of(request):
 
 
 def receiver(drawn, committed=0, store=None, **how):
-    """A follower that can take snapshots; ``restored`` collects what its FSM is given."""
+    """Return a follower that can install snapshots and records each restored index in ``restored``."""
     store = stored(drawn) if store is None else store
     node = server(term=5, store=store, **how)
     node.state.commit_index = committed
@@ -230,26 +230,26 @@ def receiver(drawn, committed=0, store=None, **how):
 @replaces_a_part
 @pytest.mark.parametrize("index", [1, 4, 10])
 @pytest.mark.parametrize("moment", ["before the first byte", "once it is stored"])
-def test_fix_H9_a_snapshot_of_what_is_committed_already_changes_nothing(index, moment):
-    """Go: applied goes from 10 back to 4, with the commit index left at 10."""
+def test_fix_H9_snapshot_of_already_committed_entries_is_ignored(index, moment):
+    """In hashicorp/raft, the applied index drops from 10 to 4 while the commit index stays at 10."""
     node = receiver("1111111111", committed=10)
     before = (node.state.log.last, node.state.log.snapshot, node.state.configurations)
-    request = offered(index, 1)
+    request = snapshot_request(index, 1)
 
-    verdict = answer_snapshot(node, request, meta_of(request) if moment.startswith("once") else None)
+    outcome = answer_snapshot(node, request, meta_of(request) if moment.startswith("once") else None)
 
-    assert isinstance(verdict, InstallSnapshotResponse)
-    assert verdict.success
+    assert isinstance(outcome, InstallSnapshotResponse)
+    assert outcome.success
     assert node.restored == []
     assert node.state.commit_index == 10
     assert (node.state.log.last, node.state.log.snapshot, node.state.configurations) == before
 
 
 @replaces_a_part
-def test_fix_H10_everything_in_a_snapshot_is_committed():
+def test_fix_H10_installing_a_snapshot_advances_the_commit_index():
     node = receiver("111", committed=2)
-    request = offered(10, 4)
-    assert answer_snapshot(node, request, None) is None  # it is wanted
+    request = snapshot_request(10, 4)
+    assert answer_snapshot(node, request, None) is None  # the transfer may proceed
 
     assert answer_snapshot(node, request, meta_of(request)).success
 
@@ -259,7 +259,7 @@ def test_fix_H10_everything_in_a_snapshot_is_committed():
 
 
 class Monotonic(FailingStore):
-    """A store that allows no gaps, as raft-wal's."""
+    """A log store that allows no gaps, like raft-wal."""
 
     def is_monotonic(self):
         return True
@@ -272,26 +272,26 @@ class Monotonic(FailingStore):
 @replaces_a_part
 @pytest.mark.parametrize("kind", [FailingStore, Monotonic])
 @pytest.mark.parametrize("drawn", ["1112222222", "11122222222222", "111"])
-def test_fix_H11_a_log_that_contradicts_the_snapshot_goes_and_replication_goes_on_behind_it(drawn, kind):
-    """Go keeps it, and is sent the same snapshot for ever."""
+def test_fix_H11_conflicting_log_is_discarded_and_replication_resumes(drawn, kind):
+    """hashicorp/raft keeps the log, so the leader resends the same snapshot forever."""
     store = kind()
     store.store_logs(entries(drawn))
     node = receiver("", committed=2, store=store)
-    request = offered(8, 4)
+    request = snapshot_request(8, 4)
 
     answer_snapshot(node, request, meta_of(request))
 
     assert node.state.log.last == LogPosition(4, 8)
     assert store.last_index() == 0
-    answer = on_append_entries(node, append_request(5, prev=(8, 4), logs=entries("55", first=9), commit=10))
-    assert answer.success
+    response = on_append_entries(node, append_request(5, prev=(8, 4), logs=entries("55", first=9), commit=10))
+    assert response.success
     assert node.state.log.last == LogPosition(5, 10)
 
 
 @replaces_a_part
-def test_fix_H11_a_log_that_agrees_keeps_what_stands_behind_the_snapshot():
+def test_fix_H11_matching_log_keeps_its_entries_after_the_snapshot():
     node = receiver("1112222", committed=2)
-    request = offered(5, 2)
+    request = snapshot_request(5, 2)
 
     answer_snapshot(node, request, meta_of(request))
 
@@ -300,7 +300,7 @@ def test_fix_H11_a_log_that_agrees_keeps_what_stands_behind_the_snapshot():
 
 
 @replaces_a_part
-def test_fix_H11_a_configuration_of_the_dropped_suffix_is_not_in_force_any_more():
+def test_fix_H11_configuration_in_the_discarded_log_no_longer_applies():
     from pyraft.configuration import encode_configuration
     from pyraft.log import Log
 
@@ -311,17 +311,17 @@ def test_fix_H11_a_configuration_of_the_dropped_suffix_is_not_in_force_any_more(
     node = receiver("", store=store)
     node.state.take_configurations([store.get_log(4)])
     assert node.state.configuration.find("s9")
-    request = offered(4, 4)
+    request = snapshot_request(4, 4)
 
     answer_snapshot(node, request, meta_of(request))
 
     assert node.state.configuration == MEMBERS
 
 
-# -- I: the call to stand ----------------------------------------------------------------------
+# I: TimeoutNow
 
 
-def asked_to_stand(node, sender="s2", term=3):
+def send_timeout_now(node, sender="s2", term=3):
     answers = []
     transition = accept_timeout_now(
         node, IncomingRpc(TimeoutNowRequest(RpcHeader(sender, sender), term), answers.append)
@@ -329,7 +329,7 @@ def asked_to_stand(node, sender="s2", term=3):
     return transition, answers[0]
 
 
-def without_a_vote(node):
+def demote_to_nonvoter(node):
     node.state.configurations = type(node.state.configurations)(
         Configuration(
             tuple(
@@ -341,7 +341,7 @@ def without_a_vote(node):
     )
 
 
-def long_silent(node):
+def expire_leader_contact(node):
     node.runtime.at += 60
 
 
@@ -351,25 +351,31 @@ def long_silent(node):
         (None, "s9", 3),
         (None, "s3", 3),
         (None, "s2", 2),
-        (without_a_vote, "s2", 3),
-        (long_silent, "s2", 3),
+        (demote_to_nonvoter, "s2", 3),
+        (expire_leader_contact, "s2", 3),
     ],
-    ids=["a stranger", "another member", "in an older term", "to a non-voter", "a leader long silent"],
+    ids=[
+        "from a non-member",
+        "another member",
+        "in an older term",
+        "to a non-voter",
+        "after leader contact expired",
+    ],
 )
-def test_fix_I5_only_the_present_leader_makes_a_voter_stand(arrange, sender, term):
+def test_fix_I5_timeout_now_is_rejected_unless_current_leader_sends_it_to_a_voter(arrange, sender, term):
     node = following()
     if arrange is not None:
         arrange(node)
 
-    transition, answer = asked_to_stand(node, sender, term)
+    transition, response = send_timeout_now(node, sender, term)
 
     assert transition is None
-    assert isinstance(answer, TransportError)
+    assert isinstance(response, TransportError)
     assert node.state.ballot.term == 3
 
 
-@pytest.mark.parametrize("term", [3, 0], ids=["pyraft", "Go, which does not say"])
-def test_fix_I5_the_leader_itself_is_obeyed(term):
-    transition, _ = asked_to_stand(following(), "s2", term)
+@pytest.mark.parametrize("term", [3, 0], ids=["pyraft", "Go, which sends no term"])
+def test_fix_I5_timeout_now_from_current_leader_starts_an_election(term):
+    transition, _ = send_timeout_now(following(), "s2", term)
 
     assert transition.role is RoleName.TRANSFER_CANDIDATE

@@ -1,6 +1,6 @@
-"""Known defects of hashicorp/raft in how a leader replicates, and that they are not here.
+"""Regression tests for known hashicorp/raft defects in the leader's replication.
 
-Each test is named after the item of the list in README.md beside this file.
+Each test name starts with the defect's ID in README.md.
 """
 
 import threading
@@ -26,11 +26,11 @@ from tests.support.nodes import PATIENCE, eventually, server, voters
 
 LEADER, FOLLOWER = RpcHeader("n1", "n1"), RpcHeader("n2", "n2")
 NEVER = 3600.0
-"""Seconds.  A test that needs such a timer to fire does not end in time."""
+"""A timeout, in seconds, so long that a test that depends on it fails."""
 
 
 class Stream:
-    """A pipeline of the peer's.  It answers at once, or when the test says so."""
+    """A pipeline to the peer that responds immediately or under the test's control."""
 
     def __init__(self, peer, on_reply, on_error):
         self.peer, self.on_reply, self.on_error = peer, on_reply, on_error
@@ -45,7 +45,7 @@ class Stream:
             self.unanswered.append(request)
 
     def refuse(self):
-        """As Go does when its disk fails: no, and look again later."""
+        """Reject the oldest request without ``no_retry_backoff``, as hashicorp/raft does on a disk error."""
         self.unanswered.pop(0)
         self.on_reply(AppendEntriesResponse(FOLLOWER, 1, self.peer.holds, False))
 
@@ -54,7 +54,7 @@ class Stream:
 
 
 class Peer:
-    """A follower as the replicator's transport shows it."""
+    """A fake follower that also serves as the replicator's transport."""
 
     def __init__(self, answers=True, holds=0):
         self.answers = answers
@@ -73,7 +73,7 @@ class Peer:
     def call(self, peer, request, timeout):
         self.calls += 1
         if not self.reachable:
-            raise TransportError("nobody serves there")
+            raise TransportError("connection refused")
         return self.accept(request)
 
     def pipeline(self, peer, on_reply, on_error):
@@ -81,8 +81,8 @@ class Peer:
         return self.streams[-1]
 
 
-class Running:
-    """A replicator on a thread of its own."""
+class ReplicatorThread:
+    """A replicator that runs on its own thread."""
 
     def __init__(self, peer, log, **settings):
         self.peer = peer
@@ -119,7 +119,7 @@ def running():
     made = []
 
     def run(*args, started=True, **settings):
-        made.append(Running(*args, **settings))
+        made.append(ReplicatorThread(*args, **settings))
         return made[-1].start() if started else made[-1]
 
     yield run
@@ -131,33 +131,35 @@ def log_of(count):
     return NodeLog(stored("1" * count))
 
 
-def test_fix_D9_one_poke_is_enough_for_a_burst_of_any_length(running):
-    """Go sends one batch for each poke, and the rest of a burst with one batch for each CommitTimeout."""
+def test_fix_D9_one_notification_replicates_a_burst_of_any_length(running):
+    """hashicorp/raft sends one batch per notification, and then only one batch per CommitTimeout."""
     log = log_of(1)
     peer = Peer(holds=1)
     run = running(peer, log, max_append_entries=64)
-    eventually(lambda: run.session.state == "replicate", "it streams")
+    eventually(lambda: run.session.state == "replicate", "pipelining has started")
 
     burst = entries("1" * 5000, first=2)
     log.stage(burst)
     log.write_staged()
     run.replicator.poke()
 
-    eventually(lambda: peer.holds == 5001, "all of it arrived")
+    eventually(lambda: peer.holds == 5001, "the peer has all entries")
     assert max(len(request.entries) for request in peer.received) == 64
 
 
 @pytest.mark.parametrize("window", [1, 2, 16])
-def test_fix_D10_a_refusal_in_the_middle_of_a_stream_is_recovered_from(running, window):
-    """Go waits for ever for the answers behind the refused one, while heartbeats look healthy."""
+def test_fix_D10_replicator_recovers_from_rejection_in_mid_pipeline(running, window):
+    """hashicorp/raft waits forever for the responses after the rejected one, while heartbeats succeed."""
     peer = Peer(answers=False)
     running(peer, log_of(500), max_append_entries=20, max_inflight_appends=window)
-    eventually(lambda: peer.streams and len(peer.streams[0].unanswered) >= min(window, 2), "it streams")
+    eventually(
+        lambda: peer.streams and len(peer.streams[0].unanswered) >= min(window, 2), "pipelining has started"
+    )
 
-    peer.answers = True  # and what is behind the refused request is never answered
+    peer.answers = True  # requests pipelined after the rejected one never get a response
     peer.streams[0].refuse()
 
-    eventually(lambda: peer.holds == 500, "it got everything")
+    eventually(lambda: peer.holds == 500, "the peer has all entries")
     assert peer.streams[0].closed
 
 
@@ -173,7 +175,7 @@ def test_fix_D10_closing_wakes_a_sender_whose_window_is_full(running):
 
 
 @pytest.mark.parametrize("window", [1, 3])
-def test_row_140_no_more_requests_are_on_their_way_than_the_window_allows(running, window):
+def test_row_140_in_flight_requests_never_exceed_the_window(running, window):
     peer = Peer(answers=False)
     running(peer, log_of(500), max_append_entries=100, max_inflight_appends=window)
     for answered in range(5):
@@ -182,30 +184,30 @@ def test_row_140_no_more_requests_are_on_their_way_than_the_window_allows(runnin
         assert len(stream.unanswered) <= window
         stream.on_reply(peer.accept(stream.unanswered.pop(0)))
 
-    eventually(lambda: peer.holds == 500, "it got everything")
+    eventually(lambda: peer.holds == 500, "the peer has all entries")
 
 
-def test_fix_C18_a_stream_that_breaks_is_no_sign_of_life(running):
+def test_fix_C18_broken_pipeline_does_not_count_as_contact(running):
     peer = Peer(answers=False)
     run = running(peer, log_of(3))
-    eventually(lambda: peer.streams and peer.streams[0].unanswered, "entries are on their way")
+    eventually(lambda: peer.streams and peer.streams[0].unanswered, "entries are in flight")
     contact, facts, calls = run.session.contact, len(run.facts), peer.calls
 
     peer.reachable = False
     peer.streams[0].on_error(TransportError("the connection broke"))
 
-    eventually(lambda: peer.calls > calls, "it asks again")
+    eventually(lambda: peer.calls > calls, "the replicator retries")
     assert run.session.contact == contact
     assert len(run.facts) == facts
 
 
-def test_fix_D5_the_back_off_never_outlasts_the_heartbeat_timeout():
+def test_fix_D5_backoff_never_exceeds_the_heartbeat_timeout():
     for failures in range(200):
         assert back_off(failures, 0.5) <= 0.5
 
 
-def waiting_long(running):
-    """A replicator that would wait for minutes before it asks its peer again."""
+def in_long_backoff(running):
+    """Return a peer and a replicator whose next retry is minutes away."""
     peer = Peer()
     run = running(
         peer,
@@ -220,8 +222,8 @@ def waiting_long(running):
     return peer, run.start()
 
 
-def test_fix_D5_the_end_of_a_session_ends_a_back_off(running):
-    _, run = waiting_long(running)
+def test_fix_D5_stopping_replication_interrupts_the_backoff(running):
+    _, run = in_long_backoff(running)
 
     run.stop()
 
@@ -229,16 +231,16 @@ def test_fix_D5_the_end_of_a_session_ends_a_back_off(running):
 
 
 @pytest.mark.parametrize("news", ["poke", "peer_is_reachable"])
-def test_fix_D5_news_ends_a_back_off(running, news):
-    peer, run = waiting_long(running)
+def test_fix_D5_notification_interrupts_the_backoff(running, news):
+    peer, run = in_long_backoff(running)
 
     getattr(run.replicator, news)()
 
-    eventually(lambda: peer.holds == 3, "it got everything")
+    eventually(lambda: peer.holds == 3, "the peer has all entries")
 
 
 @pytest.mark.parametrize("limit", [1, 2_000, 10_000])
-def test_fix_D3_a_request_is_bounded_in_bytes(running, limit):
+def test_fix_D3_request_size_is_limited_by_max_append_bytes(running, limit):
     log = log_of(0)
     logs = [Log(index, 1, data=b"x" * 1000) for index in range(1, 101)]
     log.stage(logs)
@@ -247,56 +249,56 @@ def test_fix_D3_a_request_is_bounded_in_bytes(running, limit):
 
     running(peer, log, max_append_bytes=limit)
 
-    eventually(lambda: peer.holds == 100, "it got everything")
+    eventually(lambda: peer.holds == 100, "the peer has all entries")
     for request in peer.received:
         assert len(request.entries) <= 1 or sum(len(log.encoded) for log in request.entries) <= limit
 
 
-def test_fix_D3_no_setting_allows_a_message_that_go_would_refuse():
+def test_fix_D3_settings_above_the_go_message_size_limit_are_rejected():
     with pytest.raises(ConfigError, match="over 4 MiB"):
         Config(max_append_bytes=4 * 1024 * 1024)
     with pytest.raises(ConfigError, match="stored but never replicated"):
         Config(max_command_bytes=4 * 1024 * 1024)
 
 
-def test_fix_E10_a_leader_never_says_that_more_is_committed_than_its_request_proves(running):
-    """A Go follower would commit leftovers of its own."""
+def test_fix_E10_leader_commit_index_is_capped_at_the_requests_last_entry(running):
+    """Otherwise a hashicorp/raft follower would commit its own stale entries."""
     peer = Peer()
     run = running(peer, log_of(100), started=False, max_append_entries=7)
     run.leadership.commit_index = 100
     run.start()
 
-    eventually(lambda: peer.holds == 100, "it got everything")
+    eventually(lambda: peer.holds == 100, "the peer has all entries")
     for request in peer.received:
         assert request.leader_commit_index <= request.prev_log_entry + len(request.entries)
 
 
-# -- sessions ----------------------------------------------------------------------------------
+# Stale replication state
 
 
 @replaces_a_part
 @pytest.mark.parametrize("ends", ["session", "leadership"])
-def test_fix_D16_what_was_read_before_the_end_of_a_session_is_not_sent(running, ends):
-    """Go reads the entry before and the entries at different times, and can send a mix of two logs."""
+def test_fix_D16_entries_read_as_replication_stops_are_not_sent(running, ends):
+    """hashicorp/raft reads the previous entry and the batch separately, and can mix two different logs."""
     run = running(Peer(), log_of(10), started=False)
     replicator = run.replicator
     replicator._progress.next = 4
     assert indexes(replicator._requests.build(replicator._progress.next).entries) == list(range(4, 11))
-    really = replicator._entries.read
+    original = replicator._entries.read
 
     def read_late(first, last, max_bytes):
         if ends == "session":
             run.session.end()
         else:
             run.leadership.alive = False
-        return really(first, last, max_bytes)
+        return original(first, last, max_bytes)
 
     replicator._entries.read = read_late
 
     assert replicator._requests.build(replicator._progress.next) is None
 
 
-def test_fix_D16_term_and_commit_index_are_those_of_the_leadership(running):
+def test_fix_D16_request_takes_term_and_commit_index_from_the_leadership(running):
     run = running(Peer(), log_of(10), started=False)
     run.leadership.commit_index = 6
     run.replicator._progress.next = 11
@@ -306,7 +308,7 @@ def test_fix_D16_term_and_commit_index_are_those_of_the_leadership(running):
     assert (request.term, request.leader_commit_index) == (1, 6)
 
 
-def test_fix_D16_an_ended_session_asks_no_more(running):
+def test_fix_D16_stopped_replication_sends_no_requests(running):
     run = running(Peer(), log_of(3), started=False)
     run.session.end()
 
@@ -318,7 +320,7 @@ def test_fix_D16_an_ended_session_asks_no_more(running):
 
 
 def leading(drawn="1", term=2):
-    """A leader without threads, just elected, with its no-op in the log."""
+    """Return the node and role of a newly elected threadless leader with its no-op in the log."""
     node = server(drawn, term=term)
     node.spawn = lambda name, run: None
     node.snapshots = None
@@ -331,8 +333,8 @@ def matched(leader, id, index):
     leader._on_matched(PeerMatched(leader._peers.session_of(id), index))
 
 
-def test_fix_D13_answers_from_before_a_server_was_removed_do_not_count_when_it_is_back():
-    """It may have come back with an empty disk: what it held once is gone."""
+def test_fix_D13_responses_from_before_removal_do_not_count_after_rejoin():
+    """The server may have rejoined with an empty disk, so its earlier acknowledgments are void."""
     node, leader = leading()
     matched(leader, "s3", 2)
     assert node.state.commit_index == 2
@@ -351,7 +353,7 @@ def test_fix_D13_answers_from_before_a_server_was_removed_do_not_count_when_it_i
     assert node.state.commit_index == 4
 
 
-def test_fix_D13_answers_of_an_earlier_leadership_do_not_count():
+def test_fix_D13_responses_to_an_earlier_leadership_do_not_count():
     node, leader = leading()
     former = leader._peers.session_of("s2")
     leader._end()
@@ -364,8 +366,8 @@ def test_fix_D13_answers_of_an_earlier_leadership_do_not_count():
     assert node.state.commit_index == 0
 
 
-def test_top_finding_10_a_leader_whose_disk_stalls_sends_nothing():
-    """Go's goes on with heartbeats, so that nobody else can lead."""
+def test_top_finding_10_leader_with_stalled_disk_stops_sending():
+    """A hashicorp/raft leader keeps sending heartbeats, which prevents the election of a healthy server."""
     leadership = Leadership(1, 0, Config(local_id="n1"))
     session = Session(Server("n2", "n2"), leadership, 100.0, 1)
     assert session.may_send(100.0, patience=1.0)
@@ -378,13 +380,13 @@ def test_top_finding_10_a_leader_whose_disk_stalls_sends_nothing():
     assert session.may_send(500.0, patience=1.0)
 
 
-def test_top_finding_10_a_leader_whose_disk_stalled_steps_down_when_it_returns():
+def test_top_finding_10_leader_steps_down_after_a_stalled_write():
     node, leader = leading()
-    really = node.state.log._store.store_logs
+    original = node.state.log._store.store_logs
 
     def stall(logs):
         node.runtime.at += node.config.election_timeout
-        really(logs)
+        original(logs)
 
     node.state.log._store.store_logs = stall
 
@@ -394,7 +396,7 @@ def test_top_finding_10_a_leader_whose_disk_stalled_steps_down_when_it_returns()
 
 
 @replaces_a_part
-def test_keep_D2_a_hole_in_the_log_leads_to_a_snapshot_and_never_to_a_crash(running):
+def test_keep_D2_missing_log_entry_triggers_a_snapshot(running):
     run = running(Peer(), log_of(10), started=False)
     run.replicator._progress.next = 4
 

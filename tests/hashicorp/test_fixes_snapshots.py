@@ -1,6 +1,6 @@
-"""Known defects of hashicorp/raft around snapshots and restarts, and that they are not here.
+"""Regression tests for known hashicorp/raft defects in snapshots and restarts.
 
-Each test is named after the item of the list in README.md beside this file.
+Each test name starts with the defect's ID in README.md.
 """
 
 import io
@@ -49,8 +49,8 @@ from tests.support.nodes import (
 @pytest.mark.parametrize(
     ("applied", "due"), [(0, False), (50, False), (100, False), (8291, False), (8292, True)]
 )
-def test_fix_H1_an_empty_log_behind_a_snapshot_is_no_reason_for_another(applied, due):
-    """Go subtracts without a sign: the threshold is then always exceeded."""
+def test_fix_H1_empty_log_after_a_snapshot_does_not_trigger_another(applied, due):
+    """In hashicorp/raft, an unsigned subtraction underflows, so the threshold is always exceeded."""
     node = server("")
     node.state.log.snapshot = LogPosition(1, 100)
     node.fsm.applied_index = applied
@@ -58,8 +58,8 @@ def test_fix_H1_an_empty_log_behind_a_snapshot_is_no_reason_for_another(applied,
     assert SnapshotSchedule(node, DiscardSnapshotStore(), None).is_due(newest=100) is due
 
 
-class Restoring(RecordingFSM):
-    """Stays in restore() until the gate is opened."""
+class BlockingRestoreFSM(RecordingFSM):
+    """An FSM that blocks in ``restore()`` until ``gate`` is set."""
 
     def __init__(self):
         super().__init__()
@@ -74,7 +74,7 @@ class Restoring(RecordingFSM):
 
 
 def install(peer, term, index=10, snapshot_term=1, data=b"the state"):
-    """Send the server under test a snapshot; return its answer."""
+    """Send a snapshot to the server under test and return the response."""
     request = InstallSnapshotRequest(
         RpcHeader(peer.id, peer.id), term, index, snapshot_term, S1_TO_S3, 1, len(data)
     )
@@ -83,45 +83,45 @@ def install(peer, term, index=10, snapshot_term=1, data=b"the state"):
     )
 
 
-def test_fix_H13_a_follower_goes_on_answering_while_its_fsm_restores():
-    """Go's main thread waits; the leader gives up and sends the whole snapshot again."""
-    fsm = Restoring()
+def test_fix_H13_follower_keeps_responding_while_its_fsm_restores():
+    """hashicorp/raft blocks its main thread, so the leader times out and resends the snapshot."""
+    fsm = BlockingRestoreFSM()
     with stage(fsm=fsm, snapshots=InmemSnapshotStore()) as s:
         assert install(s.s2, term=3).success
         assert fsm.inside.wait(PATIENCE)
 
         beat = s.s2.sends(append_request(3, prev=(10, 1)))
         stored = s.s2.sends(append_request(3, prev=(10, 1), logs=[Log(11, 3, LogType.NOOP)], commit=11))
-        refused = s.s3.sends(vote_request(2, last=(99, 2), candidate="s3"))
-        assert (beat.success, stored.success, refused.granted) == (True, True, False)
+        vote = s.s3.sends(vote_request(2, last=(99, 2), candidate="s3"))
+        assert (beat.success, stored.success, vote.granted) == (True, True, False)
         assert s.raft.applied_index == 0
         fsm.gate.set()
 
-        eventually(lambda: s.raft.applied_index == 11, "it goes on behind the snapshot")
+        eventually(lambda: s.raft.applied_index == 11, "the entry after the snapshot is applied")
         assert fsm.state == b"the state"
 
 
 def test_fix_H8_a_candidate_follows_a_leader_of_its_term_that_sends_a_snapshot():
     with stage(votes=False, pre_vote=False, snapshots=InmemSnapshotStore()) as s:
         s.raft.campaign().result(PATIENCE)
-        eventually(lambda: s.s2.received(RequestVoteRequest), "it stands")
+        eventually(lambda: s.s2.received(RequestVoteRequest), "s1 requests votes")
         assert s.raft.state is RaftState.CANDIDATE
         term = s.raft.term
 
-        answer = install(s.s2, term)
+        response = install(s.s2, term)
 
-        assert (answer.success, answer.term) == (True, term)
+        assert (response.success, response.term) == (True, term)
         assert s.raft.state is RaftState.FOLLOWER
         assert s.raft.leader_id == "s2"
 
 
-def test_fix_H8_the_answer_says_who_gives_it():
+def test_fix_H8_snapshot_response_has_a_header():
     with stage(snapshots=InmemSnapshotStore()) as s:
         assert install(s.s2, term=3).header == RpcHeader("s1", "s1")
 
 
 @pytest.mark.parametrize("index", [2, 4])
-def test_fix_H9_a_late_snapshot_takes_a_running_fsm_nowhere(index):
+def test_fix_H9_late_snapshot_does_not_roll_back_the_fsm(index):
     with stage(snapshots=InmemSnapshotStore()) as s:
         commands = [Log(i, 2, LogType.COMMAND, b"%d" % i) for i in range(2, 6)]
         s.s2.sends(append_request(2, prev=(1, 1), logs=commands, commit=5))
@@ -130,18 +130,18 @@ def test_fix_H9_a_late_snapshot_takes_a_running_fsm_nowhere(index):
         assert install(s.s2, 2, index, 2).success
 
         s.s2.sends(append_request(2, prev=(5, 2), logs=[Log(6, 2, LogType.COMMAND, b"6")], commit=6))
-        eventually(lambda: s.raft.applied_index == 6, "it goes on")
+        eventually(lambda: s.raft.applied_index == 6, "the next entry is applied")
         assert [log.data for log in s.fsm.applied] == [b"2", b"3", b"4", b"5", b"6"]
 
 
-# -- J: restarts -------------------------------------------------------------------------------
+# J: restarts
 
 MANY = 20_000
-"""More than hashicorp/raft's 128 batches of 64, at which it blocks for ever."""
+"""More entries than the 128 batches of 64 at which hashicorp/raft deadlocks."""
 
 
 def restarted_with(store, snapshots=None, fsm=None):
-    """A server that finds ``store``, and never hears from anybody."""
+    """Return a server without reachable peers that starts from ``store``, and its FSM."""
     config = Config(local_id="s1", heartbeat_timeout=600.0, election_timeout=600.0)
     snapshots = DiscardSnapshotStore() if snapshots is None else snapshots
     fsm = RecordingFSM() if fsm is None else fsm
@@ -171,15 +171,15 @@ def test_fix_J6_any_number_of_committed_entries_is_applied_without_a_leader():
 
 
 @pytest.mark.parametrize("at", [2, 15_000, MANY])
-def test_fix_J6_a_configuration_among_the_committed_entries_is_in_force(at):
-    """Go looks for configurations only behind what it has applied, and then knows none."""
+def test_fix_J6_configuration_among_committed_entries_takes_effect(at):
+    """hashicorp/raft scans for configurations only after the applied index, and so finds none."""
     raft, _ = restarted_with(long_log(configuration_at=at, committed=MANY))
     with raft:
         assert raft.get_configuration().configuration == voters("s1", "s7")
         assert raft.get_configuration().index == at
 
 
-def test_fix_J6_a_configuration_between_snapshot_and_commit_index_is_in_force():
+def test_fix_J6_configuration_between_snapshot_and_commit_index_takes_effect():
     snapshots = InmemSnapshotStore()
     transport = InmemTransport(InmemNetwork(), "s1")
     with snapshots.create(1, 1000, 1, S1_TO_S3, 1, transport) as sink:
@@ -191,20 +191,20 @@ def test_fix_J6_a_configuration_between_snapshot_and_commit_index_is_in_force():
         assert fsm.applied[0].index == 1001
 
 
-# -- top finding 11: Go crashes if a message has no header ---------------------------------------
+# Top finding 11: a Go peer crashes on a message without a header
 
-NOBODY = RpcHeader()
+EMPTY_HEADER = RpcHeader()
 MESSAGES = [
-    (AppendEntriesRequest(NOBODY, 1), pb.AppendEntriesRequest),
-    (RequestVoteRequest(NOBODY, 1, 0, 0), pb.RequestVoteRequest),
-    (RequestPreVoteRequest(NOBODY, 1, 0, 0), pb.RequestPreVoteRequest),
-    (TimeoutNowRequest(NOBODY), pb.TimeoutNowRequest),
-    (AppendEntriesResponse(NOBODY, 1, 0, True), pb.AppendEntriesResponse),
-    (RequestVoteResponse(NOBODY, 1), pb.RequestVoteResponse),
-    (RequestPreVoteResponse(NOBODY, 1), pb.RequestPreVoteResponse),
-    (TimeoutNowResponse(NOBODY), pb.TimeoutNowResponse),
-    (InstallSnapshotRequest(NOBODY, 1, 1, 1, Configuration(), 1, 0), pb.InstallSnapshotRequest),
-    (InstallSnapshotResponse(NOBODY, 1), pb.InstallSnapshotResponse),
+    (AppendEntriesRequest(EMPTY_HEADER, 1), pb.AppendEntriesRequest),
+    (RequestVoteRequest(EMPTY_HEADER, 1, 0, 0), pb.RequestVoteRequest),
+    (RequestPreVoteRequest(EMPTY_HEADER, 1, 0, 0), pb.RequestPreVoteRequest),
+    (TimeoutNowRequest(EMPTY_HEADER), pb.TimeoutNowRequest),
+    (AppendEntriesResponse(EMPTY_HEADER, 1, 0, True), pb.AppendEntriesResponse),
+    (RequestVoteResponse(EMPTY_HEADER, 1), pb.RequestVoteResponse),
+    (RequestPreVoteResponse(EMPTY_HEADER, 1), pb.RequestPreVoteResponse),
+    (TimeoutNowResponse(EMPTY_HEADER), pb.TimeoutNowResponse),
+    (InstallSnapshotRequest(EMPTY_HEADER, 1, 1, 1, Configuration(), 1, 0), pb.InstallSnapshotRequest),
+    (InstallSnapshotResponse(EMPTY_HEADER, 1), pb.InstallSnapshotResponse),
 ]
 
 
@@ -222,5 +222,5 @@ def encoded(message):
 
 
 @pytest.mark.parametrize(("message", "kind"), MESSAGES, ids=lambda value: type(value).__name__)
-def test_top_finding_11_every_message_has_a_header_even_an_empty_one(message, kind):
+def test_top_finding_11_every_message_is_encoded_with_a_header(message, kind):
     assert kind.FromString(encoded(message)).HasField("rpc_header")

@@ -1,4 +1,4 @@
-"""Dissertation §10.2.1: the leader writes to its disk while it replicates, and counts itself last."""
+"""Dissertation §10.2.1: the leader writes to its own disk in parallel with replication."""
 
 from pyraft import LeadershipLostError, RaftState, StorageError
 from pyraft.core.rules.commitment import leader_commit_index
@@ -6,7 +6,7 @@ from tests.support.logs import entries, indexes, node_log
 from tests.support.nodes import PATIENCE, StallingStore, eventually, stage
 
 
-def test_followers_have_an_entry_before_the_leader_has_written_it_and_nothing_is_committed_then():
+def test_entry_is_replicated_but_not_committed_before_leader_has_written_it():
     store = StallingStore()
     with stage(store=store) as s:
         s.make_it_lead()
@@ -18,7 +18,7 @@ def test_followers_have_an_entry_before_the_leader_has_written_it_and_nothing_is
         assert store.stalled.wait(PATIENCE)
         eventually(lambda: s.s2.matched == s.s3.matched == before + 1, "both followers hold it")
 
-        # A majority holds it durably, and still the leader, which does not, commits nothing.
+        # The entry is durable on a majority, but the leader commits nothing until its own write completes.
         assert s.store.last_index() == before
         assert s.raft.commit_index == before
         assert not future.done()
@@ -27,14 +27,14 @@ def test_followers_have_an_entry_before_the_leader_has_written_it_and_nothing_is
         assert future.result(PATIENCE) == b"SECOND"
 
 
-def test_the_leader_counts_itself_only_up_to_what_it_has_written():
-    # Entry 5 is staged at the leader and durable at one of two followers: not a majority.
+def test_leader_counts_itself_only_up_to_its_durable_index():
+    # Entry 5 is staged on the leader and durable on one of two followers, which is not a quorum.
     written, matched = 4, [5, 0]
 
     assert leader_commit_index(3, [written, *matched], first_of_term=1) == 4
 
 
-def test_a_staged_entry_is_readable_and_not_yet_stored():
+def test_staged_entry_is_readable_before_it_is_stored():
     log = node_log("11")
     store = log._store
     log.stage(entries("2", first=3))
@@ -43,7 +43,7 @@ def test_a_staged_entry_is_readable_and_not_yet_stored():
     assert (log.last.index, store.last_index()) == (3, 2)
 
 
-def test_a_write_that_fails_after_followers_took_the_entry_ends_leadership_with_outcome_unknown():
+def test_leader_write_failure_after_replication_stops_server_with_unknown_outcome():
     store = StallingStore()
     with stage(store=store) as s:
         s.make_it_lead()

@@ -1,4 +1,4 @@
-"""Dissertation §3.10: a leader hands over, in an orderly way and without losing anything."""
+"""Dissertation §3.10: leadership transfer loses no entries and times out if the target does not take over."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ def steps():
     return Steps()
 
 
-def is_told(steps, target):
-    """Whether TimeoutNow is on its way to ``target``."""
+def sent_timeout_now(steps, target):
+    """Return whether the leader has started sending TimeoutNow to ``target``."""
     return f"transfer-{target}" in steps.spawned
 
 
-# -- step 1: no new commands -------------------------------------------------------------------------
+# Step 1: the leader stops accepting commands
 
 
-def test_while_it_hands_over_a_leader_takes_no_commands_and_puts_none_into_its_log(steps):
+def test_leader_rejects_commands_during_transfer_without_appending_them(steps):
     steps.transfer("s2")
     end = steps.last
 
@@ -48,40 +48,40 @@ def test_while_it_hands_over_a_leader_takes_no_commands_and_puts_none_into_its_l
     assert steps.last == end
 
 
-def test_what_it_had_taken_before_is_committed_all_the_same(steps):
+def test_commands_accepted_before_transfer_are_still_committed(steps):
     future = steps.apply(b"a")[0]
     steps.transfer("s2")
-    assert not is_told(steps, "s2")
+    assert not sent_timeout_now(steps, "s2")
 
     steps.hold("s3")
 
     assert steps.commit_index == steps.last
-    assert not future.done()  # it goes its way through the state machine
-    assert not is_told(steps, "s2")
+    assert not future.done()  # still waiting for the state machine
+    assert not sent_timeout_now(steps, "s2")
 
 
-# -- step 2: the target gets the whole log -------------------------------------------------------------
+# Step 2: the leader brings the target's log up to date
 
 
-def test_the_target_is_told_once_it_holds_the_whole_log_and_not_before(steps):
+def test_timeout_now_is_sent_only_once_target_has_caught_up(steps):
     steps.apply(b"a", b"b")
     steps.transfer("s2")
 
     steps.hold("s2", steps.last - 1)
-    assert not is_told(steps, "s2")
+    assert not sent_timeout_now(steps, "s2")
     steps.hold("s2", steps.last)
 
-    assert is_told(steps, "s2")
+    assert sent_timeout_now(steps, "s2")
 
 
-def test_a_target_that_holds_everything_is_told_at_once(steps):
+def test_up_to_date_target_gets_timeout_now_immediately(steps):
     steps.transfer("s3")
 
-    assert is_told(steps, "s3")
-    assert not is_told(steps, "s2")
+    assert sent_timeout_now(steps, "s3")
+    assert not sent_timeout_now(steps, "s2")
 
 
-def test_a_target_that_nobody_named_is_the_voter_whose_log_goes_furthest():
+def test_default_target_is_the_most_up_to_date_voter():
     s4 = Server("s4", "s4", Suffrage.NONVOTER)
     steps = Steps(Configuration((*S1_TO_S3.servers, s4)))
     steps.apply(b"a", b"b")
@@ -93,25 +93,25 @@ def test_a_target_that_nobody_named_is_the_voter_whose_log_goes_furthest():
     assert steps.leader._transfers._target.id == "s3"
 
 
-# -- step 3: the target stands at once -------------------------------------------------------------------
+# Step 3: the target starts an election immediately
 
 
-def test_the_target_stands_without_waiting_and_without_a_pre_vote_and_says_why():
-    never = 10 * PATIENCE  # whoever waits for a timeout misses the end of this test
+def test_target_campaigns_immediately_with_transfer_flag_and_no_pre_vote():
+    never = 10 * PATIENCE  # no election timeout can fire during this test
     with stage(heartbeat_timeout=never, election_timeout=never, leader_lease_timeout=never) as s:
         s.s2.sends(append_request(2, leader="s2"))
         s.s2.votes = s.s3.votes = False
 
         s.s2.sends(TimeoutNowRequest(RpcHeader("s2", "s2"), 2))
 
-        eventually(lambda: s.s3.received(RequestVoteRequest), "it asks for votes")
+        eventually(lambda: s.s3.received(RequestVoteRequest), "s1 requests votes")
         assert s.s3.received(RequestVoteRequest)[0].leadership_transfer
         assert s.s3.received(RequestVoteRequest)[0].term == 3
         assert not s.s3.received(RequestPreVoteRequest)
 
 
-def test_those_who_hear_from_a_leader_vote_for_whom_it_chose():
-    """Otherwise the check of §4.2.3, which protects a working leader, would refuse the election."""
+def test_follower_with_live_leader_votes_for_transfer_target():
+    """Without this exception, the leader stickiness check of §4.2.3 would reject the vote request."""
     node = server("1", term=2)
     on_append_entries(node, append_request(2, leader="s3"))
 
@@ -119,37 +119,37 @@ def test_those_who_hear_from_a_leader_vote_for_whom_it_chose():
     assert on_request_vote(node, vote_request(3, last=(1, 1), candidate="s2", transfer=True)).granted
 
 
-def test_a_target_whose_log_is_behind_is_not_elected_whoever_chose_it():
+def test_transfer_target_with_stale_log_gets_no_vote():
     node = server("12", term=2)
     on_append_entries(node, append_request(2, leader="s3"))
 
     assert not on_request_vote(node, vote_request(3, last=(1, 1), candidate="s2", transfer=True)).granted
 
 
-def test_the_old_leader_votes_too_and_steps_down():
+def test_old_leader_votes_for_target_and_steps_down():
     with stage() as s:
         s.make_it_lead()
         term = s.raft.term
         future = s.raft.leadership_transfer("s2")
-        eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 is told")
+        eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 receives TimeoutNow")
 
-        answer = s.s2.sends(
+        response = s.s2.sends(
             vote_request(term + 1, last=(s.raft.last_index, term), candidate="s2", transfer=True)
         )
 
-        assert answer.granted
-        eventually(lambda: s.raft.state is RaftState.FOLLOWER, "it follows")
-        assert not future.done()  # nobody leads yet
+        assert response.granted
+        eventually(lambda: s.raft.state is RaftState.FOLLOWER, "the server is a follower")
+        assert not future.done()  # there is no new leader yet
         s.s2.sends(append_request(term + 1, leader="s2"))
         assert future.result(PATIENCE) is None
 
 
-def test_a_transfer_has_failed_when_another_one_leads_instead():
+def test_transfer_fails_if_another_server_becomes_leader():
     with stage() as s:
         s.make_it_lead()
         term = s.raft.term
         future = s.raft.leadership_transfer("s2")
-        eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 is told")
+        eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 receives TimeoutNow")
 
         s.s3.sends(append_request(term + 1, leader="s3"))
 
@@ -157,11 +157,13 @@ def test_a_transfer_has_failed_when_another_one_leads_instead():
             future.result(PATIENCE)
 
 
-# -- and if it does not work -------------------------------------------------------------------------------
+# Failed transfers
 
 
-@pytest.mark.parametrize("holds_all", [True, False], ids=["it does not stand", "it does not catch up"])
-def test_after_an_election_timeout_the_leader_takes_commands_again(steps, holds_all):
+@pytest.mark.parametrize(
+    "holds_all", [True, False], ids=["target does not campaign", "target does not catch up"]
+)
+def test_leader_accepts_commands_again_after_transfer_times_out(steps, holds_all):
     if not holds_all:
         steps.apply(b"before")
         steps.hold("s3")
@@ -178,7 +180,7 @@ def test_after_an_election_timeout_the_leader_takes_commands_again(steps, holds_
     assert isinstance(steps.error_of(transfer), TransferFailedError)
 
 
-def test_leadership_that_is_lost_before_the_target_was_told_is_no_transfer():
+def test_transfer_fails_if_leadership_is_lost_before_timeout_now_is_sent():
     with stage() as s:
         s.make_it_lead()
         term = s.raft.term
@@ -194,7 +196,7 @@ def test_leadership_that_is_lost_before_the_target_was_told_is_no_transfer():
         assert not s.s2.received(TimeoutNowRequest)
 
 
-def test_what_was_refused_while_it_handed_over_is_nowhere():
+def test_command_rejected_during_transfer_is_never_replicated():
     with stage() as s:
         s.make_it_lead()
         s.s2.holds_appends = True
@@ -202,7 +204,7 @@ def test_what_was_refused_while_it_handed_over_is_nowhere():
         s.raft.leadership_transfer("s2")
         assert isinstance(s.raft.apply(b"refused").exception(PATIENCE), LeadershipTransferInProgressError)
         s.s2.let_go()
-        eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 is told")
+        eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 receives TimeoutNow")
 
         sent = [log.data for peer in (s.s2, s.s3) for log in peer.received_entries()]
         assert b"a" in sent and b"refused" not in sent

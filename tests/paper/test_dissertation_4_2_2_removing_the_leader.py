@@ -1,4 +1,4 @@
-"""Dissertation §4.2.2: a leader that is to go leads until that is committed, without counting itself."""
+"""Dissertation §4.2.2: a leader that removes itself leads until the change commits, without counting itself."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from pyraft.messages import RequestVoteResponse, RpcHeader
 from tests.support.leader_steps import Steps
 from tests.support.nodes import append_request, server, voters
 
-GOING = [Change.REMOVE_SERVER, Change.DEMOTE_VOTER]
+REMOVALS = [Change.REMOVE_SERVER, Change.DEMOTE_VOTER]
 S2_AND_S3 = voters("s2", "s3")
 
 
-@pytest.fixture(params=GOING, ids=lambda change: change.value)
+@pytest.fixture(params=REMOVALS, ids=lambda change: change.value)
 def steps(request):
-    """A leader of three that has appended its own end; nobody else has the entry yet."""
+    """Return a leader of three voters that has appended, but not replicated, its own removal or demotion."""
     steps = Steps()
     steps.change(request.param, "s1")
     assert not steps.node.state.is_voter
     return steps
 
 
-def test_it_does_not_count_itself_for_its_own_removal(steps):
-    steps.hold("s2")  # with s1's own copy that would be two of three
+def test_leader_does_not_count_itself_toward_its_own_removal(steps):
+    steps.hold("s2")  # counting s1 would make this two of three
     assert steps.commit_index < steps.last
 
     steps.hold("s3")
     assert steps.commit_index == steps.last
 
 
-def test_it_goes_on_leading_until_its_removal_is_committed(steps):
+def test_leader_keeps_leading_until_its_removal_is_committed(steps):
     steps.pass_time(0.01)
     assert not steps.is_leaving
 
@@ -53,7 +53,7 @@ def test_it_goes_on_leading_until_its_removal_is_committed(steps):
     assert steps.is_leaving
 
 
-def test_it_does_not_count_itself_for_what_comes_behind_its_removal_either(steps):
+def test_leader_does_not_count_itself_for_entries_after_its_removal(steps):
     steps.apply(b"a")
 
     steps.hold("s2")
@@ -66,7 +66,7 @@ def test_it_does_not_count_itself_for_what_comes_behind_its_removal_either(steps
 @pytest.mark.parametrize(
     ("change", "role"), [(Change.REMOVE_SERVER, RoleName.STOP), (Change.DEMOTE_VOTER, RoleName.FOLLOWER)]
 )
-def test_once_its_removal_is_committed_it_steps_down(change, role):
+def test_leader_steps_down_once_its_removal_is_committed(change, role):
     steps = Steps()
     steps.change(change, "s1")
 
@@ -75,7 +75,7 @@ def test_once_its_removal_is_committed_it_steps_down(change, role):
     assert steps.leader._departure.role is role
 
 
-def test_of_two_servers_the_other_one_alone_commits_the_leaders_removal():
+def test_remaining_voter_of_two_commits_the_leaders_removal():
     steps = Steps(voters("s1", "s2"))
     steps.change(Change.REMOVE_SERVER, "s1")
     assert steps.commit_index < steps.last
@@ -87,27 +87,27 @@ def test_of_two_servers_the_other_one_alone_commits_the_leaders_removal():
 
 
 def removed(commit):
-    """s1 has an entry without itself, and heard of the commit index ``commit``; nobody leads any more."""
+    """Return s1 with its own removal in the log and a commit index of ``commit``."""
     node = server("1", term=2)
     entry = Log(2, 2, LogType.CONFIGURATION, encode_configuration(S2_AND_S3))
     on_append_entries(node, append_request(2, prev=(1, 1), logs=[entry], commit=commit))
     return node
 
 
-def test_who_has_the_entry_of_its_own_removal_stands_while_that_is_not_committed():
-    """Whoever lacks that entry cannot be elected by those who have it: nobody else might be able to lead."""
+def test_server_may_campaign_while_its_removal_is_uncommitted():
+    """Servers with the entry reject candidates without it, so this server may be the only electable one."""
     assert Follower(removed(commit=1))._why_not_stand() is None
 
 
-def test_who_knows_that_its_removal_is_committed_stands_no_more():
+def test_server_does_not_campaign_once_its_removal_is_committed():
     assert "not a voter" in Follower(removed(commit=2))._why_not_stand()
 
 
 @pytest.mark.parametrize(("voters_for_it", "wins"), [(("s2",), False), (("s2", "s3"), True)])
-def test_a_removed_candidate_needs_a_majority_of_the_others(voters_for_it, wins):
+def test_removed_candidate_needs_quorum_of_the_remaining_voters(voters_for_it, wins):
     node = removed(commit=1)
     node.spawn = lambda name, run: None
-    candidate = Candidate(node, is_transfer=True)  # so that there is no pre-vote
+    candidate = Candidate(node, is_transfer=True)  # skips the pre-vote
     assert candidate._ask() is None
 
     for voter in voters_for_it:
@@ -117,7 +117,7 @@ def test_a_removed_candidate_needs_a_majority_of_the_others(voters_for_it, wins)
     assert (won is not None and won.role is RoleName.LEADER) is wins
 
 
-def test_who_never_voted_does_not_stand_because_of_an_entry_that_is_not_committed():
+def test_server_that_was_never_a_voter_does_not_campaign_on_uncommitted_change():
     members = Configuration(S2_AND_S3.servers)
     node = server("1", term=2, configuration=members)
     entry = Log(2, 2, LogType.CONFIGURATION, encode_configuration(voters("s2")))

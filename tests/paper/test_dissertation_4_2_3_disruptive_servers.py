@@ -1,4 +1,4 @@
-"""Dissertation §4.2.3: servers that were removed, or cut off, must not depose a leader that works."""
+"""Dissertation §4.2.3: removed or partitioned servers must not disrupt a healthy leader."""
 
 import pytest
 
@@ -35,19 +35,21 @@ from tests.support.nodes import (
         (None, "s9", True, False),
     ],
     ids=[
-        "nobody leads",
-        "another one leads",
-        "the leader itself asks",
-        "the leader hands over to it",
-        "it is not a member",
-        "not a member, whatever it says",
+        "no leader",
+        "another server is leader",
+        "request from the leader",
+        "transfer target",
+        "non-member",
+        "non-member with transfer flag",
     ],
 )
-def test_who_may_be_heard(leader, candidate, transfer, heard):
+def test_vote_request_eligibility_depends_on_leader_membership_and_transfer(
+    leader, candidate, transfer, heard
+):
     assert may_be_heard(S1_TO_S3, leader, candidate, transfer) is heard
 
 
-def test_a_server_that_knows_no_members_yet_hears_everybody():
+def test_server_without_configuration_considers_any_candidate():
     assert may_be_heard(Configuration(), None, "s9", False)
 
 
@@ -57,7 +59,7 @@ def following_s3():
     return node
 
 
-def test_a_candidate_does_not_raise_the_term_of_servers_that_hear_from_a_leader():
+def test_candidate_does_not_raise_term_of_follower_with_live_leader():
     node = following_s3()
 
     answer = on_request_vote(node, vote_request(50, last=(9, 9), candidate="s2"))
@@ -66,8 +68,8 @@ def test_a_candidate_does_not_raise_the_term_of_servers_that_hear_from_a_leader(
     assert node.state.ballot.term == 2
 
 
-def test_figure_4_6_a_server_that_is_being_removed_disturbs_nobody_though_all_but_the_leader_still_know_it():
-    """s4 gets no heartbeats any more, has as long a log as the others, and stands in a later term."""
+def test_figure_4_6_server_being_removed_does_not_disrupt_followers():
+    """s4 no longer receives heartbeats, has an up-to-date log, and campaigns in a later term."""
     node = server("12", term=2, configuration=voters("s1", "s2", "s3", "s4"))
     on_append_entries(node, append_request(2, leader="s3"))
 
@@ -78,32 +80,32 @@ def test_figure_4_6_a_server_that_is_being_removed_disturbs_nobody_though_all_bu
     assert (node.state.ballot.term, node.current_leader()) == (2, "s3")
 
 
-def test_figure_4_6_nor_does_it_disturb_the_leader_that_removes_it():
+def test_figure_4_6_server_being_removed_does_not_disrupt_the_leader():
     steps = Steps(voters("s1", "s2", "s3", "s4"))
     steps.change(Change.REMOVE_SERVER, "s4")
     term, last = steps.node.state.ballot.term, steps.node.state.log.last
 
-    rpc = Answered(vote_request(term + 5, last=(last.index + 5, term + 4), candidate="s4"))
+    rpc = RecordedRpc(vote_request(term + 5, last=(last.index + 5, term + 4), candidate="s4"))
     assert steps.leader._on_rpc(rpc) is None
 
     assert not rpc.answer.granted
     assert steps.node.state.ballot.term == term
 
 
-def test_once_the_leader_has_been_silent_for_the_heartbeat_timeout_a_candidate_is_heard():
+def test_vote_is_granted_once_leader_is_silent_for_the_heartbeat_timeout():
     node = following_s3()
     node.runtime.at += node.config.heartbeat_timeout
 
     assert on_request_vote(node, vote_request(3, last=(1, 1), candidate="s2")).granted
 
 
-def test_a_candidate_that_the_leader_chose_is_heard_at_once():
+def test_transfer_target_is_granted_a_vote_immediately():
     node = following_s3()
 
     assert on_request_vote(node, vote_request(3, last=(1, 1), candidate="s2", transfer=True)).granted
 
 
-def test_a_removed_server_changes_nothing_even_when_nobody_leads():
+def test_removed_server_gets_no_vote_even_without_a_leader():
     node = server("1", term=2)
 
     answer = on_request_vote(node, vote_request(50, last=(1, 1), candidate="s9"))
@@ -112,8 +114,8 @@ def test_a_removed_server_changes_nothing_even_when_nobody_leads():
     assert node.state.ballot.term == 2
 
 
-def test_a_candidate_that_we_do_not_know_gets_our_vote_if_its_log_goes_further():
-    """It may be a voter by a configuration that we lack, and nobody else can lead (§4.1)."""
+def test_unknown_candidate_with_a_newer_log_is_granted_a_vote():
+    """The candidate may be a voter in a configuration that s1 lacks, and the only electable server (§4.1)."""
     node = server("1", term=2)
 
     assert on_request_pre_vote(node, pre_vote_request(3, last=(2, 1), candidate="s9")).granted
@@ -121,7 +123,7 @@ def test_a_candidate_that_we_do_not_know_gets_our_vote_if_its_log_goes_further()
     assert node.state.ballot == Ballot(3, "s9")
 
 
-def test_a_leader_is_not_deposed_by_the_larger_term_of_a_server_that_was_cut_off():
+def test_leader_ignores_higher_term_in_vote_request_from_partitioned_server():
     with stage() as s:
         s.make_it_lead()
         term = s.raft.term
@@ -133,7 +135,7 @@ def test_a_leader_is_not_deposed_by_the_larger_term_of_a_server_that_was_cut_off
         assert s.raft.term == term
 
 
-def test_a_leader_of_another_cluster_neither_leads_nor_deposes_while_ours_is_heard():
+def test_follower_with_live_leader_rejects_foreign_leader():
     node = following_s3()
 
     for request in (
@@ -141,20 +143,20 @@ def test_a_leader_of_another_cluster_neither_leads_nor_deposes_while_ours_is_hea
         append_request(2, (1, 1), entries("2", first=2), leader="s9"),
         append_request(1, leader="s9"),
     ):
-        refusal = on_append_entries(node, request)
-        assert isinstance(refusal, TransportError) and "two clusters use the address" in str(refusal)
+        rejection = on_append_entries(node, request)
+        assert isinstance(rejection, TransportError) and "two clusters use the address" in str(rejection)
 
     assert (node.state.ballot.term, node.current_leader(), node.state.log.last.index) == (2, "s3", 1)
 
 
-def test_a_member_whose_removal_is_not_committed_may_lead():
+def test_member_with_uncommitted_removal_is_accepted_as_leader():
     node = following_s3()
     node.state.configurations = node.state.configurations.with_appended(voters("s1", "s3"), 2)
 
     assert on_append_entries(node, append_request(3, leader="s2")).success
 
 
-def test_a_snapshot_of_another_clusters_leader_is_refused_before_it_is_received():
+def test_snapshot_from_foreign_leader_is_rejected_before_transfer():
     node = following_s3()
     request = InstallSnapshotRequest(RpcHeader("s9", "s9"), 50, 900, 40, S1_TO_S3, 1, 5)
 
@@ -163,14 +165,14 @@ def test_a_snapshot_of_another_clusters_leader_is_refused_before_it_is_received(
 
 
 @pytest.mark.parametrize("header", [RpcHeader("s2", "elsewhere"), RpcHeader("", "s2"), RpcHeader("", "")])
-def test_a_member_is_believed_whatever_its_address_and_if_it_names_only_that_or_nothing(header):
+def test_member_is_accepted_as_leader_with_new_address_or_incomplete_header(header):
     node = following_s3()
 
     assert on_append_entries(node, AppendEntriesRequest(header, 3)).success
 
 
-def test_a_leader_that_we_do_not_know_is_believed_once_ours_is_silent():
-    """It may lead us by entries that we lack (§4.1), and nobody hears a deposed leader for long."""
+def test_unknown_leader_is_accepted_once_current_leader_is_silent():
+    """The leader may have been added by entries that s1 lacks (§4.1). A deposed leader soon stops sending."""
     node = following_s3()
     node.runtime.at += node.config.heartbeat_timeout
 
@@ -178,7 +180,7 @@ def test_a_leader_that_we_do_not_know_is_believed_once_ours_is_silent():
     assert node.current_leader() == "s9"
 
 
-def test_who_wants_to_replace_what_is_committed_leads_another_cluster_and_is_not_heard_again():
+def test_non_member_that_conflicts_with_committed_entries_is_rejected_from_then_on():
     node = server("12", term=2)
     on_append_entries(node, append_request(2, (2, 2), commit=2, leader="s3"))
     node.runtime.at += node.config.heartbeat_timeout
@@ -187,12 +189,12 @@ def test_who_wants_to_replace_what_is_committed_leads_another_cluster_and_is_not
     assert isinstance(on_append_entries(node, conflict), TransportError)
 
     assert (node.state.log.last.index, node.state.log.last.term) == (2, 2)
-    assert node.current_leader() is None  # so that votes are given
+    assert node.current_leader() is None  # so that this server can grant votes
     assert isinstance(on_append_entries(node, append_request(51, leader="s9")), TransportError)
     assert on_request_vote(node, vote_request(52, last=(2, 2), candidate="s2")).granted
 
 
-def test_a_member_that_wants_to_replace_what_is_committed_stops_this_server():
+def test_member_that_conflicts_with_committed_entries_stops_the_server():
     node = server("12", term=2)
     on_append_entries(node, append_request(2, (2, 2), commit=2, leader="s3"))
 
@@ -200,28 +202,28 @@ def test_a_member_that_wants_to_replace_what_is_committed_stops_this_server():
         on_append_entries(node, append_request(3, (1, 1), entries("3", first=2), leader="s2"))
 
 
-def test_a_leader_is_not_deposed_by_the_leader_of_another_cluster():
+def test_leader_does_not_step_down_for_foreign_leader():
     with stage(("s2", "s3")) as s:
         s.make_it_lead()
         term = s.raft.term
-        stray = append_request(term + 40, leader="s9")
+        foreign = append_request(term + 40, leader="s9")
 
         with pytest.raises(TransportError, match="two clusters use the address"):
-            s.s3.sends(stray)
+            s.s3.sends(foreign)
 
         assert (s.raft.leader_id, s.raft.term) == ("s1", term)
 
 
-def test_an_empty_server_that_is_offered_a_snapshot_first_waits_for_an_entry_of_the_leaders_term():
+def test_empty_server_offered_a_snapshot_sets_catch_up_target_in_leaders_term():
     node = server("", configuration=Configuration())
     request = InstallSnapshotRequest(RpcHeader("s3", "s3"), 12, 144, 9, S1_TO_S3, 1, 5)
 
-    assert answer_snapshot(node, request, None) is None  # go on
+    assert answer_snapshot(node, request, None) is None  # the transfer may proceed
     assert node.state.ballot.newborn == Newborn(12, 144, LogPosition(12, 144))
 
 
 def compacted():
-    """A server whose snapshot ends at its commit index, and whose leader is silent."""
+    """Return a server whose snapshot ends at its commit index and whose leader is silent."""
     node = server("1223", term=3)
     on_append_entries(node, append_request(3, (4, 3), commit=4, leader="s3"))
     node.state.log.snapshot = LogPosition(3, 4)
@@ -230,7 +232,7 @@ def compacted():
 
 
 @pytest.mark.parametrize("is_snapshot", [False, True])
-def test_another_clusters_leader_does_not_stop_a_server_that_has_a_snapshot(is_snapshot):
+def test_foreign_leader_does_not_stop_a_server_that_has_a_snapshot(is_snapshot):
     node = compacted()
     snapshot = InstallSnapshotRequest(RpcHeader("s9", "s9"), 9, 3, 9, S1_TO_S3, 1, 5)
 
@@ -246,16 +248,16 @@ def test_another_clusters_leader_does_not_stop_a_server_that_has_a_snapshot(is_s
     assert node.current_leader() is None
 
 
-def test_a_candidate_does_not_give_up_for_the_leader_of_another_cluster():
+def test_candidate_does_not_step_down_for_foreign_leader():
     node = compacted()
     on_append_entries(node, append_request(9, (3, 9), leader="s9"))
 
     assert node.foreign_leader == ("s9", "s9")
-    rpc = Answered(append_request(20, leader="s9"))
+    rpc = RecordedRpc(append_request(20, leader="s9"))
     assert Candidate(node)._on_rpc(rpc) is None
     assert isinstance(rpc.answer, TransportError)
 
 
-class Answered(IncomingRpc):
+class RecordedRpc(IncomingRpc):
     def __init__(self, request):
         super().__init__(request, lambda answer: setattr(self, "answer", answer))

@@ -1,4 +1,4 @@
-"""Dissertation chapter 5, figures 5.2 and 5.3: state machines that live in memory, and their snapshots."""
+"""Dissertation chapter 5, figures 5.2 and 5.3: snapshots of memory-based state machines."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.nodes import (
 
 
 class Register(RecordingFSM):
-    """Its state is the latest command; unlike its parent it goes on noting what it applied after a restore."""
+    """An FSM whose state is the latest command. Unlike its base class, it keeps ``applied`` across a restore."""
 
     def __init__(self):
         super().__init__()
@@ -46,8 +46,8 @@ class Register(RecordingFSM):
         self.restored.append(self.state)
 
 
-class Noting(InmemSnapshotStore):
-    """``ends``: how the writing of each snapshot ended."""
+class RecordingSnapshotStore(InmemSnapshotStore):
+    """A snapshot store that records in ``ends`` whether each sink was closed or canceled."""
 
     def __init__(self):
         super().__init__()
@@ -66,8 +66,8 @@ class Noting(InmemSnapshotStore):
 
 @contextmanager
 def following(drawn="", commit=1):
-    """s1 follows s2 in term 3, with the entries of ``drawn`` behind the bootstrap entry."""
-    snapshots = Noting()
+    """Run s1 as a follower of s2 in term 3, with the entries ``drawn`` after the bootstrap entry."""
+    snapshots = RecordingSnapshotStore()
     with stage(fsm=Register(), snapshots=snapshots, trailing_logs=0) as s:
         s.snapshots = snapshots
         logs = [
@@ -79,8 +79,8 @@ def following(drawn="", commit=1):
         yield s
 
 
-def offer(peer, term=3, *, last, members=S1_TO_S3, data=b"from the leader"):
-    """``peer`` sends s1 a snapshot that ends at ``last``: (index, term).  Returns the answer."""
+def send_snapshot(peer, term=3, *, last, members=S1_TO_S3, data=b"from the leader"):
+    """Send s1 a snapshot from ``peer`` that ends at ``last`` (index, term), and return the response."""
     index, last_term = last
     header = RpcHeader(peer.id, peer.id)
     request = InstallSnapshotRequest(header, term, index, last_term, members, 1, len(data))
@@ -89,15 +89,15 @@ def offer(peer, term=3, *, last, members=S1_TO_S3, data=b"from the leader"):
 
 
 def stored_terms(s):
-    """(index, term) of every entry on s1's disk."""
+    """Return the (index, term) of every entry in the log store of s1."""
     first, last = s.store.first_index(), s.store.last_index()
     return [(index, s.store.get_log(index).term) for index in range(first, last + 1)] if last else []
 
 
-# -- figure 5.2: a server replaces what it has applied ----------------------------------------------
+# Figure 5.2: a snapshot replaces the applied entries
 
 
-def test_figure_5_2_a_snapshot_stands_for_the_entries_that_it_covers():
+def test_figure_5_2_snapshot_replaces_the_entries_it_covers():
     with following("1123", commit=4) as s:
         taken = s.raft.snapshot()
         taken.result(PATIENCE)
@@ -105,13 +105,13 @@ def test_figure_5_2_a_snapshot_stands_for_the_entries_that_it_covers():
         meta = taken.meta
         assert (meta.index, meta.term, meta.configuration) == (4, 2, S1_TO_S3)
         assert meta.configuration_index == 1
-        eventually(lambda: stored_terms(s) == [(5, 3)], "the log begins behind it")
+        eventually(lambda: stored_terms(s) == [(5, 3)], "the log starts after the snapshot")
         with taken.open() as source:
             assert source.read() == b"command 4"
 
 
-def test_after_it_the_server_still_knows_whether_the_next_entry_fits():
-    """The last index and term that a snapshot covers are kept for the check of AppendEntries."""
+def test_consistency_check_still_works_after_compaction():
+    """The snapshot's last index and term are retained for the AppendEntries consistency check."""
     with following("112", commit=4) as s:
         s.raft.snapshot().result(PATIENCE)
         eventually(lambda: stored_terms(s) == [], "nothing is left in the log")
@@ -125,7 +125,7 @@ def test_after_it_the_server_still_knows_whether_the_next_entry_fits():
         assert stored_terms(s) == [(5, 3)]
 
 
-def test_after_it_the_server_still_judges_candidates_by_the_end_of_its_log():
+def test_votes_compare_against_snapshot_position_after_compaction():
     with following("112", commit=4) as s:
         s.raft.snapshot().result(PATIENCE)
         eventually(lambda: stored_terms(s) == [])
@@ -137,28 +137,28 @@ def test_after_it_the_server_still_judges_candidates_by_the_end_of_its_log():
         assert answers == [False, False, True, True]
 
 
-# -- figure 5.3: InstallSnapshot, the receiver's steps --------------------------------------------------
+# Figure 5.3: InstallSnapshot receiver implementation
 
 
-def test_figure_5_3_step_1_a_sender_of_an_older_term_is_told_the_newer_one():
+def test_figure_5_3_step_1_snapshot_with_stale_term_is_rejected():
     with following("11", commit=3) as s:
-        answer = offer(s.s2, term=2, last=(10, 2))
+        response = send_snapshot(s.s2, term=2, last=(10, 2))
 
-        assert (answer.success, answer.term) == (False, 3)
+        assert (response.success, response.term) == (False, 3)
         assert s.fsm.restored == [] and s.raft.last_index == 3
 
 
-def test_steps_2_to_4_it_comes_in_pieces_and_counts_when_it_is_whole():
+def test_steps_2_to_4_snapshot_is_received_in_chunks_and_restored_when_complete():
     with following() as s:
-        data = bytes(range(256)) * 8192  # 2 MiB: some pieces
+        data = bytes(range(256)) * 8192  # 2 MiB, which spans several chunks
 
-        assert offer(s.s2, last=(10, 2), data=data).success
+        assert send_snapshot(s.s2, last=(10, 2), data=data).success
 
         eventually(lambda: s.raft.applied_index == 10)
         assert s.fsm.restored == [data]
 
 
-def test_a_snapshot_whose_end_is_missing_leaves_nothing_behind():
+def test_truncated_snapshot_is_discarded():
     with following("11", commit=3) as s:
         header = RpcHeader("s2", "s2")
         request = InstallSnapshotRequest(header, 3, 10, 2, S1_TO_S3, 1, 100)
@@ -171,31 +171,31 @@ def test_a_snapshot_whose_end_is_missing_leaves_nothing_behind():
         eventually(lambda: s.snapshots.ends)
         assert s.snapshots.ends == ["cancel"]
         assert s.raft.last_index == 3 and s.fsm.restored == []
-        assert s.s2.sends(append_request(3, prev=(3, 1))).success  # it goes on as before
+        assert s.s2.sends(append_request(3, prev=(3, 1))).success  # replication is unaffected
 
 
-def test_step_8_its_members_are_in_force():
+def test_step_8_snapshot_configuration_takes_effect():
     with following() as s:
-        assert offer(s.s2, last=(10, 2), members=S1_TO_S5).success
+        assert send_snapshot(s.s2, last=(10, 2), members=S1_TO_S5).success
 
         eventually(lambda: s.raft.get_configuration().configuration == S1_TO_S5)
 
 
-def test_step_5_one_that_says_nothing_new_changes_nothing():
+def test_step_5_outdated_snapshot_is_ignored():
     with following("1111", commit=5) as s:
-        assert offer(s.s2, last=(4, 1)).success
+        assert send_snapshot(s.s2, last=(4, 1)).success
 
         assert (s.raft.commit_index, s.raft.last_index) == (5, 5)
-        assert s.snapshots.ends == []  # nobody even received it
+        assert s.snapshots.ends == []  # the data was never transferred
         six = [Log(6, 3, LogType.COMMAND, b"command 6")]
         s.s2.sends(append_request(3, prev=(5, 1), logs=six, commit=6))
-        eventually(lambda: s.fsm.state == b"command 6", "whatever was to be restored has been")
+        eventually(lambda: s.fsm.state == b"command 6", "the next command is applied")
         assert s.fsm.restored == []
 
 
-def test_step_6_entries_behind_one_that_agrees_stay():
+def test_step_6_entries_after_a_matching_snapshot_are_retained():
     with following("1122", commit=1) as s:
-        assert offer(s.s2, last=(3, 1)).success
+        assert send_snapshot(s.s2, last=(3, 1)).success
         eventually(lambda: s.fsm.restored == [b"from the leader"])
         assert s.raft.last_index == 5
 
@@ -203,18 +203,18 @@ def test_step_6_entries_behind_one_that_agrees_stay():
         eventually(lambda: s.fsm.state == b"command 5", "they are applied from this server's own log")
 
 
-@pytest.mark.parametrize("last", [(3, 3), (10, 2)], ids=["it conflicts", "it goes further"])
-def test_step_7_any_other_log_is_dropped_whole(last):
+@pytest.mark.parametrize("last", [(3, 3), (10, 2)], ids=["conflicting snapshot", "snapshot beyond the log"])
+def test_step_7_log_that_does_not_match_the_snapshot_is_discarded(last):
     with following("1122", commit=1) as s:
-        assert offer(s.s2, last=last).success
+        assert send_snapshot(s.s2, last=last).success
 
         assert stored_terms(s) == []
         assert s.raft.last_index == last[0]
 
 
-def test_step_8_the_state_machine_begins_with_it_and_goes_on_behind_it():
+def test_step_8_fsm_is_restored_and_applies_later_entries():
     with following("1122", commit=3) as s:
-        assert offer(s.s2, last=(10, 2)).success
+        assert send_snapshot(s.s2, last=(10, 2)).success
         eleven = [Log(11, 3, LogType.COMMAND, b"behind it")]
         s.s2.sends(append_request(3, prev=(10, 2), logs=eleven, commit=11))
 
@@ -223,8 +223,8 @@ def test_step_8_the_state_machine_begins_with_it_and_goes_on_behind_it():
         assert [log.index for log in s.fsm.applied] == [2, 3, 11]
 
 
-def test_whoever_sends_it_is_the_leader():
+def test_snapshot_sender_is_recognized_as_leader():
     with following() as s:
-        assert offer(s.s3, term=7, last=(10, 6)).success
+        assert send_snapshot(s.s3, term=7, last=(10, 6)).success
 
         assert (s.raft.leader_id, s.raft.term, s.raft.state) == ("s3", 7, RaftState.FOLLOWER)

@@ -1,4 +1,4 @@
-"""Dissertation §6.4: reads without a log entry, by five steps, on the leader and on followers."""
+"""Dissertation §6.4: linearizable reads with a read index, on the leader and on followers."""
 
 from __future__ import annotations
 
@@ -32,30 +32,30 @@ from tests.support.nodes import (
 
 
 class Reads(Steps):
-    """A leader that is asked for its read index.  ``answers``: what it said, in order."""
+    """A leader that serves read index requests and records the results, in order, in ``answers``."""
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
         self.answers = []
 
     def read(self, times=1):
-        """Ask, and let a little time pass."""
+        """Request a read index ``times`` times, then advance the clock slightly."""
         for _ in range(times):
             self.leader._reads.read(self.answers.append, self.leader._may_read())
         self.node.runtime.at += 0.001
 
     def hear(self, *ids, sent_at=None):
-        """These answer a heartbeat, which was sent just now if not said otherwise."""
+        """Record heartbeat responses from ``ids`` for a heartbeat sent at ``sent_at`` (default: now)."""
         for id in ids:
             self.leader._peers.session_of(id).heard(self.node.runtime.now() if sent_at is None else sent_at)
         self.leader._reads.look()
 
 
-# -- step 1: an entry of its own term ------------------------------------------------------------------
+# Step 1: the leader commits an entry of its own term
 
 
-def test_a_new_leader_answers_nobody_before_it_has_committed_an_entry_of_its_term():
-    """Until then its commit index may be behind what the leader before it has acknowledged."""
+def test_new_leader_serves_no_read_before_committing_an_entry_of_its_term():
+    """Until then, its commit index may lag behind writes that the previous leader acknowledged."""
     reads = Reads(is_new=True)
     reads.read()
     reads.hear("s2", "s3")
@@ -69,7 +69,7 @@ def test_a_new_leader_answers_nobody_before_it_has_committed_an_entry_of_its_ter
     assert reads.answers == [no_op]
 
 
-def test_what_confirmed_it_before_that_commit_proves_nothing_about_the_time_after_it():
+def test_heartbeats_from_before_the_first_commit_do_not_confirm_a_read():
     reads = Reads(is_new=True)
     reads.read()
     reads.hear("s2", "s3")
@@ -80,10 +80,10 @@ def test_what_confirmed_it_before_that_commit_proves_nothing_about_the_time_afte
     assert reads.answers == []
 
 
-# -- step 2: the read index is the commit index when it is asked --------------------------------------
+# Step 2: the leader records its commit index
 
 
-def test_the_read_index_is_the_commit_index_of_the_moment_it_was_asked_for():
+def test_read_index_is_the_commit_index_at_request_time():
     reads = Reads()
     reads.read()
     asked_at = reads.commit_index
@@ -95,10 +95,10 @@ def test_the_read_index_is_the_commit_index_of_the_moment_it_was_asked_for():
     assert reads.answers == [asked_at] and asked_at < reads.commit_index
 
 
-# -- step 3: a majority confirms that it still leads ---------------------------------------------------
+# Step 3: a quorum confirms the leadership
 
 
-def test_a_majority_that_was_heard_before_the_question_does_not_count():
+def test_heartbeats_from_before_the_request_do_not_confirm_a_read():
     reads = Reads()
     reads.hear("s2", "s3")
     reads.read()
@@ -109,7 +109,7 @@ def test_a_majority_that_was_heard_before_the_question_does_not_count():
     assert len(reads.answers) == 1
 
 
-def test_of_five_two_others_must_confirm():
+def test_read_in_cluster_of_five_needs_two_followers():
     reads = Reads(S1_TO_S5)
     reads.read()
 
@@ -120,7 +120,7 @@ def test_of_five_two_others_must_confirm():
     assert len(reads.answers) == 1
 
 
-def test_servers_without_a_vote_confirm_nothing():
+def test_nonvoters_do_not_confirm_a_read():
     nonvoters = [Server(id, id, Suffrage.NONVOTER) for id in ("s4", "s5")]
     reads = Reads(Configuration((*S1_TO_S3.servers, *nonvoters)))
     reads.read()
@@ -132,7 +132,7 @@ def test_servers_without_a_vote_confirm_nothing():
     assert len(reads.answers) == 1
 
 
-def test_a_leader_alone_needs_nobody():
+def test_single_voter_confirms_a_read_immediately():
     reads = Reads(Configuration((Server("s1", "s1"),)))
 
     reads.read()
@@ -140,7 +140,7 @@ def test_a_leader_alone_needs_nobody():
     assert reads.answers == [reads.commit_index]
 
 
-def test_all_who_wait_share_one_round_and_who_comes_later_shares_the_next():
+def test_pending_reads_share_a_round_and_later_reads_share_the_next():
     reads = Reads()
     reads.read(times=1000)
     between = reads.node.runtime.now()
@@ -154,14 +154,14 @@ def test_all_who_wait_share_one_round_and_who_comes_later_shares_the_next():
     assert len(reads.answers) == 1010
 
 
-def test_a_thousand_reads_that_come_while_one_is_being_confirmed_cost_one_round():
+def test_thousand_reads_during_a_round_need_only_one_more_round():
     never = 10 * PATIENCE
     with stage(heartbeat_timeout=never, election_timeout=never, leader_lease_timeout=never) as s:
         s.make_it_lead()
         s.raft.apply(b"a").result(PATIENCE)
         gates = [Gate(s.s2), Gate(s.s3)]
         first = s.raft.read_index(PATIENCE)
-        eventually(lambda: all(gate.held for gate in gates), "both are asked")
+        eventually(lambda: all(gate.held for gate in gates), "both peers receive a heartbeat")
 
         futures = [s.raft.read_index(PATIENCE) for _ in range(1000)]
         before = len(s.s2.received(AppendEntriesRequest))
@@ -173,7 +173,7 @@ def test_a_thousand_reads_that_come_while_one_is_being_confirmed_cost_one_round(
 
 
 class Gate:
-    """Keeps what a peer would answer, in ``held``, until it is opened."""
+    """A gate that holds a peer's incoming RPCs in ``held`` until it is opened."""
 
     def __init__(self, peer):
         self.held = []
@@ -186,8 +186,8 @@ class Gate:
             self._answer(rpc)
 
 
-def test_an_answer_counts_from_when_its_question_was_sent():
-    """A leader that is deposed meanwhile must not take the answer for one of later."""
+def test_heartbeat_response_is_timestamped_with_the_request_send_time():
+    """A delayed response must not confirm the leadership for a time at which it may have ended."""
     node = server("1", term=2)
     session = Session(Server("s2", "s2"), Leadership(2, 0, node.config), node.runtime.now(), 2)
     asked_at = node.runtime.now() + 1.0
@@ -212,8 +212,8 @@ def test_an_answer_counts_from_when_its_question_was_sent():
     assert session.contact == asked_at
 
 
-def test_whoever_waits_when_the_leader_is_deposed_gets_no_answer_from_it():
-    """A leader that was frozen wakes up with a question from before, and another leads by now."""
+def test_pending_read_fails_when_leader_steps_down():
+    """A paused leader can resume with a pending read after another server has been elected."""
     reads = Reads()
     reads.read()
 
@@ -224,10 +224,10 @@ def test_whoever_waits_when_the_leader_is_deposed_gets_no_answer_from_it():
     assert len(reads.answers) == 1
 
 
-# -- step 4: the state machine gets there ----------------------------------------------------------------
+# Step 4: the state machine reaches the read index
 
 
-def test_a_read_that_is_confirmed_waits_for_the_state_machine():
+def test_confirmed_read_waits_for_the_state_machine():
     fsm = GatedFSM()
     with stage(fsm=fsm) as s:
         s.make_it_lead()
@@ -239,7 +239,7 @@ def test_a_read_that_is_confirmed_waits_for_the_state_machine():
         rounds = lambda: s.raft.metrics()["read_round_seconds_count"]  # noqa: E731
         eventually(lambda: rounds() == 1)
         s.raft.read_index()
-        eventually(lambda: rounds() == 2, "so what the first one gave has been looked at")
+        eventually(lambda: rounds() == 2, "the second round is confirmed")
         assert not reading.done()
         fsm.gate.set()
 
@@ -247,17 +247,17 @@ def test_a_read_that_is_confirmed_waits_for_the_state_machine():
         assert [log.data for log in fsm.applied] == [b"a"]
 
 
-# -- on a follower -----------------------------------------------------------------------------------------
+# Follower reads: the follower's side
 
 
 def follows_s2(s, index, commit):
-    """s1 has commands up to ``index`` from s2, which leads."""
+    """Replicate commands up to ``index`` from the leader s2 to s1."""
     commands = [Log(n, 2, LogType.COMMAND, b"%d" % n) for n in range(2, index + 1)]
     s.s2.sends(append_request(2, prev=(1, 1), logs=commands, commit=commit))
 
 
-def answer_reads(peer, index):
-    """Let ``peer`` say that this is the read index."""
+def serve_read_index(peer, index):
+    """Make ``peer`` respond to ReadIndex requests with ``index``."""
     before = peer.answer
 
     def answering(rpc):
@@ -269,13 +269,13 @@ def answer_reads(peer, index):
     peer.answer = answering
 
 
-def test_a_follower_asks_the_leader_and_waits_for_its_own_state_machine():
+def test_follower_gets_read_index_from_leader_and_waits_for_its_own_fsm():
     with stage() as s:
         follows_s2(s, index=6, commit=3)
-        answer_reads(s.s2, 6)
+        serve_read_index(s.s2, 6)
 
         reading = s.raft.read_index()
-        eventually(lambda: s.s2.received(ReadIndexRequest), "the leader is asked")
+        eventually(lambda: s.s2.received(ReadIndexRequest), "the leader receives ReadIndex")
         assert not s.s3.received(ReadIndexRequest)
         assert not reading.done()
         s.s2.sends(append_request(2, prev=(6, 2), commit=6))
@@ -284,16 +284,16 @@ def test_a_follower_asks_the_leader_and_waits_for_its_own_state_machine():
         assert [log.data for log in s.fsm.applied] == [b"2", b"3", b"4", b"5", b"6"]
 
 
-def test_a_follower_never_answers_by_its_own_commit_index():
+def test_follower_never_uses_its_own_commit_index_as_read_index():
     with stage() as s:
         follows_s2(s, index=3, commit=3)
         eventually(lambda: s.raft.applied_index == 3)
 
-        with pytest.raises(ReadTimeoutError):  # s2 does not answer such questions
+        with pytest.raises(ReadTimeoutError):  # s2 ignores ReadIndex requests
             s.raft.read_index(0.05).result(PATIENCE)
 
 
-def test_a_server_that_leads_no_more_tells_nobody_a_read_index():
+def test_former_leader_rejects_read_index_request():
     answers = []
     with stage() as s:
         s.make_it_lead()
@@ -301,44 +301,44 @@ def test_a_server_that_leads_no_more_tells_nobody_a_read_index():
 
         s.raft._node.context.inbox.put(ReadIndexAsked(answers.append))
 
-        eventually(lambda: answers, "it has said something")
+        eventually(lambda: answers, "the request is resolved")
     assert isinstance(answers[0], NotLeaderError)
 
 
-# -- the leader's side of that -------------------------------------------------------------------------------
+# Follower reads: the leader's side
 
 
-class Question(IncomingRpc):
-    """A follower's.  ``answers``: what it was told."""
+class ReadIndexRpc(IncomingRpc):
+    """A ReadIndex RPC from a follower that records its responses in ``answers``."""
 
     def __init__(self, follower):
         self.answers = []
         super().__init__(ReadIndexRequest(RpcHeader(follower, follower)), self.answers.append)
 
 
-def test_a_followers_read_needs_the_same_confirmation_as_the_leaders_own():
-    reads, question = Reads(), Question("s3")
-    reads.leader._on_rpc(question)
+def test_follower_read_needs_quorum_confirmation():
+    reads, read_rpc = Reads(), ReadIndexRpc("s3")
+    reads.leader._on_rpc(read_rpc)
     asked_at = reads.commit_index
     reads.node.runtime.at += 0.001
-    assert question.answers == []
+    assert read_rpc.answers == []
 
     reads.apply(b"later")
     reads.commit()
     reads.hear("s2")
 
-    assert [answer.index for answer in question.answers] == [asked_at]
+    assert [answer.index for answer in read_rpc.answers] == [asked_at]
 
 
-def test_a_followers_read_waits_for_an_entry_of_the_leaders_term_too():
-    reads, question = Reads(is_new=True), Question("s3")
-    reads.leader._on_rpc(question)
+def test_follower_read_waits_for_an_entry_of_the_leaders_term():
+    reads, read_rpc = Reads(is_new=True), ReadIndexRpc("s3")
+    reads.leader._on_rpc(read_rpc)
     reads.node.runtime.at += 0.001
     reads.hear("s2", "s3")
-    assert question.answers == []
+    assert read_rpc.answers == []
 
     reads.hold("s2")
     reads.node.runtime.at += 0.001
     reads.hear("s2")
 
-    assert [answer.index for answer in question.answers] == [reads.commit_index]
+    assert [answer.index for answer in read_rpc.answers] == [reads.commit_index]

@@ -1,4 +1,4 @@
-"""Dissertation §9.6: a server asks whether it would be elected before it raises its term."""
+"""Dissertation §9.6: a server checks that it could win an election before it increments its term."""
 
 import pytest
 
@@ -19,7 +19,7 @@ from tests.support.nodes import (
     stage,
 )
 
-IMPATIENT = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_timeout=0.02)
+SHORT_TIMEOUTS = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_timeout=0.02)
 
 
 @pytest.mark.parametrize(
@@ -36,20 +36,20 @@ IMPATIENT = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_tim
         "an equal log",
         "a longer log",
         "a log that is behind",
-        "a term that is over",
+        "a stale term",
         "a vote is not spent by pre-voting",
-        "a newborn says no",
+        "a voter that is catching up",
     ],
 )
-def test_would_it_vote(ballot, own, term, candidate, yes):
+def test_pre_vote_decision(ballot, own, term, candidate, yes):
     assert would_vote(ballot, end_of(own), S1_TO_S3, "s2", term, end_of(candidate)) is yes
 
 
-def test_nobody_pre_votes_for_a_stranger():
+def test_non_member_gets_no_pre_vote():
     assert not would_vote(Ballot(3), end_of("1"), S1_TO_S3, "s9", 4, end_of("1"))
 
 
-def test_pre_voting_changes_nothing_at_the_voter():
+def test_granting_a_pre_vote_leaves_voter_state_unchanged():
     store = FailingStore()
     node = server(term=3, store=store)
     store.writes.clear()
@@ -57,19 +57,19 @@ def test_pre_voting_changes_nothing_at_the_voter():
     answer = on_request_pre_vote(node, pre_vote_request(9, last=(0, 0)))
 
     assert answer.granted
-    assert answer.term == 9  # the one asked about
+    assert answer.term == 9  # the proposed term
     assert node.state.ballot == Ballot(3)
     assert node.state.last_contact is None
     assert store.writes == []
 
 
-def test_a_refused_pre_vote_answers_in_the_voters_own_term():
+def test_pre_vote_rejection_carries_the_voters_term():
     answer = on_request_pre_vote(server("12", term=7), pre_vote_request(3, last=(0, 0)))
 
     assert (answer.granted, answer.term) == (False, 7)
 
 
-def test_nobody_pre_votes_while_it_hears_from_a_leader():
+def test_follower_with_live_leader_rejects_pre_vote():
     node = server("1", term=2)
     on_append_entries(node, append_request(2, leader="s3"))
 
@@ -79,70 +79,70 @@ def test_nobody_pre_votes_while_it_hears_from_a_leader():
     assert on_request_pre_vote(node, pre_vote_request(3, last=(1, 1))).granted
 
 
-def test_a_server_that_nobody_would_elect_does_not_raise_its_term():
-    with stage(votes=False, **IMPATIENT) as s:
+def test_server_that_loses_pre_vote_does_not_increment_its_term():
+    with stage(votes=False, **SHORT_TIMEOUTS) as s:
         eventually(lambda: len(s.s2.received(RequestPreVoteRequest)) >= 3)
 
         assert s.raft.term == 1
         assert not s.s2.received(RequestVoteRequest)
 
 
-def test_with_a_majority_of_pre_votes_it_stands_in_the_term_it_asked_about():
-    with stage(**IMPATIENT) as s:
+def test_server_that_wins_pre_vote_campaigns_in_the_proposed_term():
+    with stage(**SHORT_TIMEOUTS) as s:
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
-        asked = s.s2.received(RequestPreVoteRequest)[-1]
-        stood = s.s2.received(RequestVoteRequest)[-1]
-        assert asked.term == stood.term == s.raft.term
+        pre_vote = s.s2.received(RequestPreVoteRequest)[-1]
+        vote = s.s2.received(RequestVoteRequest)[-1]
+        assert pre_vote.term == vote.term == s.raft.term
 
 
-def test_a_pre_vote_refused_from_a_larger_term_makes_the_server_catch_up():
-    with stage(votes=False, **IMPATIENT) as s:
+def test_server_adopts_higher_term_from_pre_vote_rejection():
+    with stage(votes=False, **SHORT_TIMEOUTS) as s:
         s.s2.term = 9
 
         eventually(lambda: s.raft.term == 9)
 
 
-def test_a_voter_that_does_not_know_pre_votes_counts_as_one_that_agrees():
-    with stage(**IMPATIENT) as s:
+def test_voter_without_pre_vote_support_counts_as_granting():
+    with stage(**SHORT_TIMEOUTS) as s:
         for old in (s.s2, s.s3):
-            really = old.answer
+            original = old.answer
 
-            def answer(rpc, really=really):
+            def answer(rpc, original=original):
                 if isinstance(rpc.request, RequestPreVoteRequest):
                     rpc.respond(TransportError("unexpected command"))
                 else:
-                    really(rpc)
+                    original(rpc)
 
             old.answer = answer
 
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
 
-def test_a_voter_whose_transport_does_not_know_pre_votes_counts_as_one_that_agrees(monkeypatch):
+def test_voter_whose_transport_lacks_pre_vote_counts_as_granting(monkeypatch):
     call = InmemTransport.call
 
-    def as_of_an_older_version(self, peer, request, timeout):
+    def call_without_pre_vote(self, peer, request, timeout):
         if isinstance(request, RequestPreVoteRequest):
             raise UnsupportedProtocolError("that server does not know this call")
         return call(self, peer, request, timeout)
 
-    monkeypatch.setattr(InmemTransport, "call", as_of_an_older_version)
-    with stage(**IMPATIENT) as s:
+    monkeypatch.setattr(InmemTransport, "call", call_without_pre_vote)
+    with stage(**SHORT_TIMEOUTS) as s:
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
 
-def test_a_server_whose_pre_votes_are_granted_late_does_not_count_them_in_a_later_election():
-    # s1 asks in term 2; the answers arrive as answers of another election and term.
-    with stage(**IMPATIENT) as s:
+def test_late_pre_vote_grants_do_not_count_in_a_later_election():
+    # s1 proposes term 2, but the responses carry the term of an earlier election.
+    with stage(**SHORT_TIMEOUTS) as s:
         for peer in (s.s2, s.s3):
-            really = peer.answer
+            original = peer.answer
 
-            def answer(rpc, peer=peer, really=really):
+            def answer(rpc, peer=peer, original=original):
                 if isinstance(rpc.request, RequestPreVoteRequest):
                     rpc.respond(RequestPreVoteResponse(rpc.request.header, rpc.request.term - 1, True))
                 else:
-                    really(rpc)
+                    original(rpc)
 
             peer.answer = answer
 

@@ -1,4 +1,4 @@
-"""Figure 2, AppendEntries RPC: receiver steps 1 to 5, each as its own claim."""
+"""Figure 2, AppendEntries RPC: receiver steps 1 to 5."""
 
 import pytest
 
@@ -13,23 +13,23 @@ from tests.support.logs import entries, node_log, terms
 from tests.support.nodes import FailingStore, append_request, restarted, server
 
 
-def drawn(node):
+def log_terms(node):
     return terms(node.state.log)
 
 
-# -- step 1: reply false if term < currentTerm --
+# Step 1: reply false if term < currentTerm
 
 
-def test_step_1_a_leader_of_an_older_term_is_refused_and_told_the_newer_one():
+def test_step_1_stale_term_is_rejected_with_the_current_term():
     node = server("11", term=5)
 
-    answer = on_append_entries(node, append_request(4, prev=(2, 1), logs=entries("4", first=3)))
+    response = on_append_entries(node, append_request(4, prev=(2, 1), logs=entries("4", first=3)))
 
-    assert (answer.success, answer.term) == (False, 5)
-    assert drawn(node) == "11"
+    assert (response.success, response.term) == (False, 5)
+    assert log_terms(node) == "11"
 
 
-def test_step_1_a_leader_of_an_older_term_does_not_count_as_heard():
+def test_step_1_stale_leader_does_not_count_as_leader_contact():
     node = server("11", term=5)
 
     on_append_entries(node, append_request(4))
@@ -38,32 +38,32 @@ def test_step_1_a_leader_of_an_older_term_does_not_count_as_heard():
     assert node.state.leader is None
 
 
-# -- step 2: reply false if the log has no entry at prevLogIndex whose term is prevLogTerm --
+# Step 2: reply false if the log has no entry at prevLogIndex whose term is prevLogTerm
 
 
 @pytest.mark.parametrize(
     "prev", [(3, 1), (9, 1), (2, 2)], ids=["one past the end", "far past the end", "another term there"]
 )
-def test_step_2_without_the_entry_before_them_entries_are_refused(prev):
+def test_step_2_entries_are_rejected_if_previous_entry_does_not_match(prev):
     node = server("11", term=2)
 
-    answer = on_append_entries(node, append_request(2, prev=prev, logs=entries("2", first=prev[0] + 1)))
+    response = on_append_entries(node, append_request(2, prev=prev, logs=entries("2", first=prev[0] + 1)))
 
-    assert not answer.success
-    assert answer.last_log == 2  # where the leader may go on looking
-    assert answer.no_retry_backoff
-    assert drawn(node) == "11"
+    assert not response.success
+    assert response.last_log == 2  # tells the leader where to probe next
+    assert response.no_retry_backoff
+    assert log_terms(node) == "11"
 
 
-def test_step_2_a_refusal_drops_nothing_even_though_the_logs_differ():
+def test_step_2_rejection_does_not_truncate_the_log():
     node = server("1122", term=3)
 
     on_append_entries(node, append_request(3, prev=(4, 3)))
 
-    assert drawn(node) == "1122"
+    assert log_terms(node) == "1122"
 
 
-def test_step_2_a_refused_leader_is_the_leader_all_the_same():
+def test_step_2_rejected_request_still_counts_as_leader_contact():
     node = server("11", term=2)
 
     on_append_entries(node, append_request(2, prev=(9, 2)))
@@ -72,43 +72,43 @@ def test_step_2_a_refused_leader_is_the_leader_all_the_same():
     assert node.state.last_contact == node.runtime.at
 
 
-def test_step_2_nothing_stands_before_the_first_entry_so_everybody_agrees_there():
+def test_step_2_previous_index_zero_always_matches():
     node = server("")
 
-    answer = on_append_entries(node, append_request(1, prev=(0, 0), logs=entries("1")))
+    response = on_append_entries(node, append_request(1, prev=(0, 0), logs=entries("1")))
 
-    assert answer.success
-    assert drawn(node) == "1"
+    assert response.success
+    assert log_terms(node) == "1"
 
 
-# -- step 3: an entry that conflicts goes, with all that follow it --
+# Step 3: delete a conflicting entry and all that follow it
 
 
 def test_step_3_a_conflicting_entry_and_all_that_follow_are_replaced():
     node = server("11222", term=3)
 
-    answer = on_append_entries(node, append_request(3, prev=(2, 1), logs=entries("3", first=3)))
+    response = on_append_entries(node, append_request(3, prev=(2, 1), logs=entries("3", first=3)))
 
-    assert answer.success
-    assert drawn(node) == "113"
+    assert response.success
+    assert log_terms(node) == "113"
 
 
-def test_step_3_the_conflict_may_lie_in_the_middle_of_the_request():
+def test_step_3_conflict_in_the_middle_of_a_request_is_resolved():
     node = server("1122", term=3)
 
     on_append_entries(node, append_request(3, prev=(1, 1), logs=entries("1333", first=2)))
 
-    assert drawn(node) == "11333"
+    assert log_terms(node) == "11333"
 
 
-def test_step_3_what_was_replaced_is_gone_after_a_crash_too():
+def test_step_3_replacement_survives_a_crash():
     store = FailingStore()
     store.store_logs(entries("11222"))
     node = server(store=store, term=3)
 
     on_append_entries(node, append_request(3, prev=(2, 1), logs=entries("3", first=3)))
 
-    assert drawn(restarted(node, store)) == "113"
+    assert log_terms(restarted(node, store)) == "113"
 
 
 def test_step_3_a_committed_entry_is_never_replaced():
@@ -118,32 +118,32 @@ def test_step_3_a_committed_entry_is_never_replaced():
     with pytest.raises(CorruptStoreError, match="committed up to 2"):
         on_append_entries(node, append_request(3, prev=(1, 1), logs=entries("3", first=2)))
 
-    assert drawn(node) == "111"
+    assert log_terms(node) == "111"
 
 
-def test_step_3_is_also_the_rule_count_already_stored():
+def test_step_3_count_already_stored_stops_at_the_first_conflict():
     log = node_log("1122")
 
     known = count_already_stored(entries("133", first=2), log.last.index, log.term_at)
 
-    assert known == 1  # entry 2; entry 3 is the conflict
+    assert known == 1  # entry 2 matches; entry 3 conflicts
 
 
-# -- step 4: append what is not in the log yet --
+# Step 4: append any entries not already in the log
 
 
-def test_step_4_new_entries_are_appended_and_durable_before_the_answer():
+def test_step_4_new_entries_are_durable_before_the_response():
     store = FailingStore()
     node = server(store=store)
 
-    answer = on_append_entries(node, append_request(1, logs=entries("111")))
+    response = on_append_entries(node, append_request(1, logs=entries("111")))
 
-    assert answer.success
-    assert answer.last_log == 3
-    assert drawn(restarted(node, store)) == "111"
+    assert response.success
+    assert response.last_log == 3
+    assert log_terms(restarted(node, store)) == "111"
 
 
-def test_step_4_the_term_is_on_disk_before_the_entries_of_that_term():
+def test_step_4_term_is_persisted_before_entries_of_that_term():
     store = FailingStore()
     node = server(store=store)
     store.writes.clear()
@@ -162,17 +162,17 @@ def test_step_4_entries_that_cannot_be_stored_are_not_acknowledged():
         on_append_entries(node, append_request(1, logs=entries("1")))
 
 
-def test_step_4_an_old_request_that_was_overtaken_takes_nothing_away():
-    # §5.3: "the follower MUST NOT truncate": a delayed request proves only what it carries.
+def test_step_4_delayed_request_does_not_truncate_the_log():
+    # §5.3: only a conflict truncates the log. A delayed request says nothing about later entries.
     node = server("11111", term=1)
 
-    answer = on_append_entries(node, append_request(1, prev=(1, 1), logs=entries("11", first=2)))
+    response = on_append_entries(node, append_request(1, prev=(1, 1), logs=entries("11", first=2)))
 
-    assert answer.success
-    assert drawn(node) == "11111"
+    assert response.success
+    assert log_terms(node) == "11111"
 
 
-def test_step_4_a_request_that_repeats_what_is_there_writes_nothing():
+def test_step_4_duplicate_request_writes_nothing():
     store = FailingStore()
     store.store_logs(entries("111"))
     node = server(store=store, term=1)
@@ -184,24 +184,24 @@ def test_step_4_a_request_that_repeats_what_is_there_writes_nothing():
 
 
 @pytest.mark.parametrize("torn", [[1, 3], [2, 1], [3, 4]], ids=str)
-def test_step_4_entries_that_do_not_follow_each_other_are_refused_whole(torn):
+def test_step_4_request_with_non_contiguous_entries_is_rejected(torn):
     node = server("1", term=1)
-    damaged = [entries("11111")[index - 1] for index in torn]
+    non_contiguous = [entries("11111")[index - 1] for index in torn]
 
-    answer = on_append_entries(node, append_request(1, prev=(1, 1), logs=damaged))
+    response = on_append_entries(node, append_request(1, prev=(1, 1), logs=non_contiguous))
 
-    assert isinstance(answer, TransportError)
-    assert drawn(node) == "1"
+    assert isinstance(response, TransportError)
+    assert log_terms(node) == "1"
 
 
-def test_terms_never_fall_along_a_log():
+def test_entry_terms_must_not_decrease_or_exceed_the_leaders_term():
     assert is_contiguous(0, 0, entries("1123"), 3)
     assert not is_contiguous(0, 0, entries("121"), 3)
-    assert not is_contiguous(2, 2, entries("1", first=3), 3)  # earlier than the one before it
-    assert not is_contiguous(0, 0, entries("14"), 3)  # later than its leader
+    assert not is_contiguous(2, 2, entries("1", first=3), 3)  # lower than the previous entry's term
+    assert not is_contiguous(0, 0, entries("14"), 3)  # higher than the leader's term
 
 
-# -- step 5: commitIndex = min(leaderCommit, index of last new entry) --
+# Step 5: commitIndex = min(leaderCommit, index of last new entry)
 
 
 @pytest.mark.parametrize(
@@ -214,21 +214,21 @@ def test_terms_never_fall_along_a_log():
         (0, 0, 9, 0),
     ],
     ids=[
-        "the leader's, if we hold more",
-        "ours, if the leader is ahead",
-        "never back to an older commit",
-        "never back to an older proof",
+        "follower is ahead of leader commit",
+        "leader commit is ahead of follower",
+        "stale leader commit",
+        "stale request",
         "nothing is committed",
     ],
 )
-def test_step_5_the_smaller_of_what_is_committed_and_what_is_proven(
+def test_step_5_commit_index_is_minimum_of_leader_commit_and_last_matched_index(
     current, leader_commit, last_proven, expected
 ):
     assert follower_commit_index(current, leader_commit, last_proven) == expected
 
 
-def test_step_5_a_follower_does_not_commit_its_own_leftovers():
-    # Our log is 1 1 2 2; the request proves only index 2, and says that 4 is committed.
+def test_step_5_follower_does_not_commit_unverified_entries():
+    # The follower's log is 1 1 2 2. The request has commit index 4 but verifies the log only up to 2.
     node = server("1122", term=3)
 
     on_append_entries(node, append_request(3, prev=(2, 1), commit=4))
@@ -236,7 +236,7 @@ def test_step_5_a_follower_does_not_commit_its_own_leftovers():
     assert node.state.commit_index == 2
 
 
-def test_step_5_entries_of_this_very_request_can_be_committed_by_it():
+def test_step_5_request_can_commit_the_entries_it_carries():
     node = server("")
 
     on_append_entries(node, append_request(1, logs=entries("111"), commit=2))
@@ -244,7 +244,7 @@ def test_step_5_entries_of_this_very_request_can_be_committed_by_it():
     assert node.state.commit_index == 2
 
 
-def test_step_5_a_refused_request_commits_nothing():
+def test_step_5_rejected_request_commits_nothing():
     node = server("11", term=2)
 
     on_append_entries(node, append_request(2, prev=(2, 2), commit=2))
@@ -252,27 +252,27 @@ def test_step_5_a_refused_request_commits_nothing():
     assert node.state.commit_index == 0
 
 
-# -- what belongs to no step --
+# Behavior beyond Figure 2
 
 
-def test_a_heartbeat_in_gos_form_is_accepted_and_moves_nothing():
+def test_hashicorp_style_heartbeat_is_accepted_and_changes_nothing():
     node = server("1122", term=3)
 
-    answer = on_append_entries(node, append_request(3))
+    response = on_append_entries(node, append_request(3))
 
-    assert answer.success
-    assert drawn(node) == "1122"
+    assert response.success
+    assert log_terms(node) == "1122"
     assert node.state.commit_index == 0
 
 
 @pytest.mark.parametrize("version", [0, 1, 4])
-def test_a_request_of_a_protocol_version_unknown_here_is_refused(version):
+def test_unsupported_protocol_version_is_rejected(version):
     node = server("1", term=1)
     request = AppendEntriesRequest(RpcHeader("s2", "s2", version), 2)
 
-    answer = answer_request(node, request)
+    response = answer_request(node, request)
 
-    assert isinstance(answer, UnsupportedProtocolError)
+    assert isinstance(response, UnsupportedProtocolError)
     assert node.state.ballot.term == 1
 
 
@@ -282,20 +282,20 @@ def following(leader="s2", term=3):
     return node
 
 
-def test_a_transport_thread_answers_a_heartbeat_of_the_leader_that_is_followed():
+def test_transport_thread_handles_heartbeat_from_current_leader():
     node = following()
     node.runtime.at += 0.5
 
-    answer = answer_heartbeat(node, append_request(3))
+    response = answer_heartbeat(node, append_request(3))
 
-    assert answer.success
+    assert response.success
     assert node.state.last_contact == node.runtime.at
 
 
 @pytest.mark.parametrize(
     "request_", [append_request(2), append_request(4), append_request(3, leader="s3")], ids=str
 )
-def test_a_heartbeat_that_could_change_anything_is_left_to_the_main_thread(request_):
+def test_heartbeat_that_could_change_state_is_left_to_the_main_thread(request_):
     node = following()
     heard = node.state.last_contact
     node.runtime.at += 0.5
@@ -305,7 +305,7 @@ def test_a_heartbeat_that_could_change_anything_is_left_to_the_main_thread(reque
 
 
 @pytest.mark.parametrize("role", [RaftState.CANDIDATE, RaftState.LEADER, RaftState.SHUTDOWN])
-def test_only_a_follower_lets_a_transport_thread_answer(role):
+def test_heartbeat_fast_path_is_used_only_by_followers(role):
     node = following()
     node.state.role = role
 
@@ -313,18 +313,20 @@ def test_only_a_follower_lets_a_transport_thread_answer(role):
 
 
 @pytest.mark.parametrize("kind", [LogType.ADD_PEER_DEPRECATED, LogType.REMOVE_PEER_DEPRECATED])
-def test_changes_of_members_as_gos_old_protocols_write_them_are_refused_by_name(kind):
-    """Stored and passed over, they would leave this server with other members than its leader has."""
+def test_deprecated_membership_entries_are_rejected_with_their_type_name(kind):
+    """Storing and skipping them would leave this server with a different configuration than the leader."""
     node = server("11", term=2)
 
-    answer = on_append_entries(node, append_request(2, prev=(2, 1), logs=[Log(3, 2, kind, b"\x90")]))
+    response = on_append_entries(node, append_request(2, prev=(2, 1), logs=[Log(3, 2, kind, b"\x90")]))
 
-    assert isinstance(answer, TransportError)
-    assert "PeerDeprecated" in str(answer)
-    assert "ProtocolVersion to 3" in str(answer)
-    assert drawn(node) == "11"
-    assert any(str(answer) in text for text in node.problems.tell())  # Go says it in its own log alone
+    assert isinstance(response, TransportError)
+    assert "PeerDeprecated" in str(response)
+    assert "ProtocolVersion to 3" in str(response)
+    assert log_terms(node) == "11"
+    # A Go leader reports the error only in its own log.
+    assert any(str(response) in text for text in node.problems.tell())
 
-    on_append_entries(node, append_request(2, prev=(2, 1), logs=[Log(3, 2, LogType.NOOP)]))  # a new leader's
+    # The no-op of a new leader.
+    on_append_entries(node, append_request(2, prev=(2, 1), logs=[Log(3, 2, LogType.NOOP)]))
 
     assert not any("PeerDeprecated" in text for text in node.problems.tell())

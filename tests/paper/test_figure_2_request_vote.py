@@ -1,4 +1,4 @@
-"""Figure 2, RequestVote RPC: receiver steps 1 and 2, and what is on disk before the answer leaves."""
+"""Figure 2, RequestVote RPC: receiver steps 1 and 2, and persisting the vote before responding."""
 
 import pytest
 
@@ -16,10 +16,10 @@ def decide(ballot, own_log, candidate, term, candidate_log, configuration=S1_TO_
     return decide_vote(ballot, end_of(own_log), configuration, candidate, term, end_of(candidate_log))
 
 
-# -- the rule --
+# The voting rule
 
 
-def test_step_1_a_candidate_of_an_older_term_gets_no_vote_and_changes_nothing():
+def test_step_1_candidate_with_stale_term_gets_no_vote():
     ballot = Ballot(term=5)
 
     after = decide(ballot, "1", "s2", 4, "1")
@@ -28,45 +28,45 @@ def test_step_1_a_candidate_of_an_older_term_gets_no_vote_and_changes_nothing():
     assert not grants(after, "s2", 4)
 
 
-def test_step_2_a_candidate_whose_log_is_up_to_date_gets_an_unspent_vote():
+def test_step_2_up_to_date_candidate_gets_the_vote():
     after = decide(Ballot(5), "115", "s2", 5, "115")
 
     assert after == Ballot(5, "s2")
     assert grants(after, "s2", 5)
 
 
-def test_step_2_a_vote_given_to_one_candidate_is_refused_to_every_other_in_that_term():
+def test_step_2_second_candidate_in_the_same_term_is_rejected():
     after = decide(Ballot(5, "s2"), "1", "s3", 5, "11")
 
     assert after == Ballot(5, "s2")
     assert not grants(after, "s3", 5)
 
 
-def test_step_2_the_same_candidate_gets_the_same_answer_again():
+def test_step_2_repeated_request_from_same_candidate_is_granted():
     after = decide(Ballot(5, "s2"), "1", "s2", 5, "1")
 
     assert grants(after, "s2", 5)
 
 
-def test_step_2_a_candidate_whose_log_is_behind_is_refused_but_its_term_is_adopted():
+def test_step_2_candidate_with_stale_log_is_rejected_but_its_term_is_adopted():
     after = decide(Ballot(5), "12", "s2", 6, "1")
 
     assert after == Ballot(6)
 
 
-def test_a_new_term_is_a_new_vote():
+def test_server_may_vote_again_in_a_new_term():
     after = decide(Ballot(5, "s2"), "1", "s3", 6, "1")
 
     assert after == Ballot(6, "s3")
 
 
-def test_a_vote_of_one_term_grants_nothing_in_another():
+def test_vote_is_valid_only_in_its_own_term():
     assert not grants(Ballot(5, "s2"), "s2", 4)
     assert not grants(Ballot(5, "s2"), "s2", 6)
 
 
 @pytest.mark.parametrize("suffrage", [Suffrage.NONVOTER, Suffrage.STAGING])
-def test_a_member_that_does_not_vote_cannot_be_voted_for_but_its_term_counts(suffrage):
+def test_nonvoter_candidate_is_rejected_but_its_term_is_adopted(suffrage):
     configuration = Configuration((Server("s1", "s1"), Server("s2", "s2", suffrage)))
 
     after = decide(Ballot(5), "1", "s2", 6, "1", configuration)
@@ -74,13 +74,13 @@ def test_a_member_that_does_not_vote_cannot_be_voted_for_but_its_term_counts(suf
     assert after == Ballot(6)
 
 
-def test_a_server_that_knows_no_configuration_yet_votes():
+def test_server_without_configuration_grants_vote():
     after = decide(Ballot(), "", "s2", 1, "1", Configuration())
 
     assert grants(after, "s2", 1)
 
 
-def test_a_newborn_adopts_the_term_stays_newborn_and_votes_for_nobody():
+def test_server_that_is_catching_up_adopts_the_term_but_does_not_vote():
     newborn = Newborn(term=3, target=9)
 
     after = decide(Ballot(3, "s1", newborn), "", "s2", 4, "1")
@@ -88,20 +88,20 @@ def test_a_newborn_adopts_the_term_stays_newborn_and_votes_for_nobody():
     assert after == Ballot(4, None, newborn)
 
 
-# -- the handler: decide, persist, reply --
+# The handler: decide, persist, respond
 
 
-def test_a_granted_vote_is_on_disk_before_the_answer_leaves():
+def test_vote_is_persisted_before_the_response():
     store = FailingStore()
     node = server(term=1, store=store)
 
-    answer = on_request_vote(node, vote_request(2, last=(0, 0)))
+    response = on_request_vote(node, vote_request(2, last=(0, 0)))
 
-    assert answer.granted
+    assert response.granted
     assert load_ballot(store) == Ballot(2, "s2")
 
 
-def test_a_vote_that_cannot_be_stored_is_not_answered_and_not_remembered():
+def test_vote_that_cannot_be_persisted_is_not_granted():
     store = FailingStore()
     node = server(term=1, store=store)
     store.error = OSError("disk on fire")
@@ -112,7 +112,7 @@ def test_a_vote_that_cannot_be_stored_is_not_answered_and_not_remembered():
     assert node.state.ballot == Ballot(1)
 
 
-def test_after_a_crash_the_vote_still_holds():
+def test_vote_survives_a_crash():
     store = FailingStore()
     on_request_vote(server(store=store, term=1), vote_request(2, last=(0, 0), candidate="s2"))
 
@@ -122,47 +122,47 @@ def test_after_a_crash_the_vote_still_holds():
     assert not on_request_vote(again, vote_request(2, last=(0, 0), candidate="s3")).granted
 
 
-def test_a_refusal_that_changes_nothing_writes_nothing():
+def test_rejection_without_state_change_writes_nothing():
     store = FailingStore()
     node = server(term=5, store=store)
     written = list(store.writes)
 
-    answer = on_request_vote(node, vote_request(4, last=(9, 4)))
+    response = on_request_vote(node, vote_request(4, last=(9, 4)))
 
-    assert (answer.granted, answer.term) == (False, 5)
+    assert (response.granted, response.term) == (False, 5)
     assert store.writes == written
 
 
-def test_the_answer_carries_the_term_that_the_candidate_must_catch_up_with():
-    answer = answer_request(server("11", term=7), vote_request(3, last=(2, 1)))
+def test_response_to_stale_candidate_carries_the_current_term():
+    response = answer_request(server("11", term=7), vote_request(3, last=(2, 1)))
 
-    assert answer.term == 7
+    assert response.term == 7
 
 
-def last_news(node):
-    """The instant from which this server, as a follower, counts its patience."""
+def election_timer_start(node):
+    """Return the time from which the follower measures its election timeout."""
     return Follower(node)._election_at()
 
 
-def test_a_granted_vote_gives_the_candidate_time_to_win():
+def test_granting_a_vote_resets_the_election_timer():
     node = server(term=1)
     node.state.last_contact = node.runtime.at - 60
 
     on_request_vote(node, vote_request(2, last=(0, 0)))
 
-    assert last_news(node) == node.runtime.at
+    assert election_timer_start(node) == node.runtime.at
 
 
-def test_a_refused_vote_gives_nobody_time():
+def test_rejecting_a_vote_does_not_reset_the_election_timer():
     node = server("12", term=2)
     node.state.last_contact = heard = node.runtime.at - 60
 
     on_request_vote(node, vote_request(3, last=(1, 1)))
 
-    assert last_news(node) == heard
+    assert election_timer_start(node) == heard
 
 
-def test_a_candidate_that_sends_no_id_is_known_by_its_address():
+def test_candidate_without_id_is_identified_by_address():
     node = server(term=1)
     request = vote_request(2, last=(0, 0))
     nameless = type(request)(type(request.header)("", "s2"), 2, 0, 0)
@@ -171,5 +171,5 @@ def test_a_candidate_that_sends_no_id_is_known_by_its_address():
     assert node.state.ballot == Ballot(2, "s2")
 
 
-def test_positions_compare_by_term_first_and_length_second():
+def test_log_positions_compare_by_term_then_index():
     assert LogPosition(term=1, index=9) < LogPosition(term=2, index=1) < LogPosition(term=2, index=2)

@@ -1,4 +1,4 @@
-"""Figure 3: the five properties that Raft guarantees at all times, as far as rules can show them."""
+"""Figure 3: Raft's safety properties, as far as they can be checked without running a cluster."""
 
 from itertools import combinations, product
 
@@ -16,11 +16,11 @@ from tests.support.nodes import append_request, restarted, server, vote_request,
 NAMES = ["s1", "s2", "s3", "s4", "s5", "s6", "s7"]
 
 
-# -- Election Safety: at most one leader can be elected in a given term --
+# Election Safety: at most one leader can be elected in a given term
 
 
 @pytest.mark.parametrize("count", range(1, 8))
-def test_election_safety_any_two_majorities_share_a_server_and_no_smaller_groups_do(count):
+def test_election_safety_majority_is_the_smallest_size_that_always_overlaps(count):
     servers = range(count)
     size = majority(count)
 
@@ -31,11 +31,11 @@ def test_election_safety_any_two_majorities_share_a_server_and_no_smaller_groups
 
 
 @pytest.mark.parametrize("count", range(1, 6))
-def test_election_safety_however_the_votes_of_a_term_fall_at_most_one_is_elected(count):
+def test_election_safety_any_distribution_of_votes_elects_at_most_one_leader(count):
     names = NAMES[:count]
     configuration = voters(*names)
 
-    for votes in product([None, *names], repeat=count):  # whom each server voted for
+    for votes in product([None, *names], repeat=count):  # each server's vote
         elected = [
             name
             for name in names
@@ -50,7 +50,7 @@ def test_election_safety_however_the_votes_of_a_term_fall_at_most_one_is_elected
         st.tuples(st.integers(1, 4), st.sampled_from(["s2", "s3"]), st.booleans()), min_size=1, max_size=12
     )
 )
-def test_election_safety_a_server_votes_once_in_a_term_whatever_is_asked_and_whenever_it_crashes(asked):
+def test_election_safety_server_votes_once_per_term_across_crashes(asked):
     node = server()
     store = node.state._stable
     given_to = {}
@@ -62,10 +62,10 @@ def test_election_safety_a_server_votes_once_in_a_term_whatever_is_asked_and_whe
             node = restarted(node, store)
 
 
-# -- Log Matching: equal index and term means equal logs up to there --
+# Log Matching: logs that share an entry's index and term are identical up to that entry
 
 logs_of_leaders = st.lists(
-    # (which earlier leader's log this one continues, how many entries it keeps, how many it adds)
+    # (earlier leader whose log is continued, number of entries kept, number of entries added)
     st.tuples(st.integers(0, 9), st.integers(0, 9), st.integers(1, 3)),
     min_size=1,
     max_size=6,
@@ -73,7 +73,7 @@ logs_of_leaders = st.lists(
 
 
 def histories(choices):
-    """The logs of successive leaders, term 1 on: each continues some prefix of an earlier one."""
+    """Return the logs of successive leaders from term 1. Each extends a prefix of an earlier log."""
     logs = [""]
     for term, (base, keep, added) in enumerate(choices, 1):
         chosen = logs[base % len(logs)]
@@ -85,9 +85,7 @@ def histories(choices):
 @given(
     logs_of_leaders, st.lists(st.tuples(st.integers(0, 9), st.integers(0, 9), st.integers(0, 4)), max_size=15)
 )
-def test_log_matching_a_follower_fed_by_many_leaders_agrees_with_each_wherever_an_index_and_term_agree(
-    choices, deliveries
-):
+def test_log_matching_holds_for_follower_of_successive_leaders(choices, deliveries):
     leaders = histories(choices)
     node = server()
 
@@ -106,25 +104,25 @@ def test_log_matching_a_follower_fed_by_many_leaders_agrees_with_each_wherever_a
                     break
 
 
-# -- Leader Completeness: what is committed is in the logs of all later leaders --
+# Leader Completeness: a committed entry is in the log of every later leader
 
 
-def test_leader_completeness_whoever_wins_after_a_commit_holds_what_was_committed():
-    # Brute force: every three logs of at most three entries with terms 1 to 3, the first the leader's.
-    drawings = [
+def test_leader_completeness_every_electable_candidate_has_the_committed_entries():
+    # Try every triple of logs with up to three entries of terms 1 to 3. The first log is the leader's.
+    all_logs = [
         "".join(terms_)
         for length in range(4)
         for terms_ in product("123", repeat=length)
         if list(terms_) == sorted(terms_)
     ]
     checked = 0
-    for leader in drawings:
+    for leader in all_logs:
         if not leader:
             continue
         term = leader[-1]
         first_of_term = leader.index(term) + 1
-        for other, third in product(drawings, repeat=2):
-            # Only logs that can stand side by side, and of the leader's term at most.
+        for other, third in product(all_logs, repeat=2):
+            # Skip logs that cannot coexist or that have a term above the leader's.
             if max(other + third, default="0") > term:
                 continue
             if not all(_can_coexist(*pair) for pair in combinations((leader, other, third), 2)):
@@ -142,7 +140,7 @@ def test_leader_completeness_whoever_wins_after_a_commit_holds_what_was_committe
 
 
 def _common(log, leader):
-    """How far ``log`` is the leader's."""
+    """Return the length of the common prefix of ``log`` and ``leader``."""
     count = 0
     while count < min(len(log), len(leader)) and log[count] == leader[count]:
         count += 1
@@ -150,14 +148,14 @@ def _common(log, leader):
 
 
 def _can_coexist(a, b):
-    """One leader wrote all entries of a term, after one and the same log."""
+    """Return whether both logs can occur: each term has one leader, so its entries follow the same prefix."""
     return all(a[: a.index(term)] == b[: b.index(term)] for term in set(a) & set(b))
 
 
-# -- State Machine Safety: no server applies another entry at an index that one has applied --
+# State Machine Safety: no two servers apply different entries at the same index
 
 
-def test_state_machine_safety_a_leader_that_would_undo_a_commit_is_a_bug_and_stops_this_server():
+def test_state_machine_safety_overwriting_a_committed_entry_stops_the_server():
     node = server("")
     on_append_entries(node, append_request(1, logs=entries("11"), commit=2))
 
@@ -174,7 +172,7 @@ def test_state_machine_safety_the_commit_index_cannot_pass_the_end_of_the_log():
         node.state.advance_commit(3)
 
 
-def test_state_machine_safety_the_commit_index_never_goes_back():
+def test_state_machine_safety_commit_index_never_decreases():
     node = server("11")
     node.state.advance_commit(2)
 

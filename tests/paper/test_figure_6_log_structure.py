@@ -1,4 +1,4 @@
-"""Figure 6: logs are made of entries with a term and a command; an entry on a majority is committed."""
+"""Figure 6: each log entry has a term and a command, and is committed once a majority stores it."""
 
 from pyraft.core.rules.commitment import leader_commit_index
 from pyraft.core.rules.election import LogPosition
@@ -8,7 +8,7 @@ LEADER = "11123333"
 FOLLOWERS = ["11123", "11123333", "11", "1112333"]
 
 
-def test_the_entries_of_the_figure_have_the_terms_and_indexes_that_it_shows():
+def test_log_has_the_terms_and_indexes_of_the_figure():
     log = node_log(LEADER)
 
     assert terms(log) == LEADER
@@ -16,18 +16,18 @@ def test_the_entries_of_the_figure_have_the_terms_and_indexes_that_it_shows():
     assert log.last == LogPosition(term=3, index=8)
 
 
-def test_the_figures_entries_are_committed_up_to_index_7():
+def test_entries_are_committed_up_to_index_7():
     matched = [len(LEADER), *(len(follower) for follower in FOLLOWERS)]
 
     assert leader_commit_index(0, matched, first_of_term=LEADER.index("3") + 1) == 7
 
 
-def test_before_the_log_begins_stands_term_0_and_after_it_ends_nothing():
+def test_term_is_zero_at_index_zero_and_none_past_the_end():
     log = node_log(LEADER)
 
     assert log.term_at(0) == 0
     assert log.term_at(9) is None
 
 
-def test_an_entry_holds_the_command_it_was_given():
+def test_entry_is_read_back_with_its_command():
     assert node_log(LEADER).read(4, 4, 1000) == [entries(LEADER)[3]]

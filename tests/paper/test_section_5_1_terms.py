@@ -1,4 +1,4 @@
-"""§5.1: terms are a logical clock, exchanged with every message and kept on disk."""
+"""§5.1: terms act as a logical clock. Every message carries one, and servers persist it."""
 
 import pytest
 
@@ -19,35 +19,35 @@ from tests.support.nodes import (
 @pytest.mark.parametrize(
     "request_", [append_request(7), vote_request(7, last=(0, 0))], ids=["AppendEntries", "RequestVote"]
 )
-def test_a_larger_term_is_adopted_and_is_on_disk_before_the_answer(request_):
+def test_higher_term_is_adopted_and_persisted_before_the_response(request_):
     store = FailingStore()
     node = server(term=3, store=store)
 
-    answer = answer_request(node, request_)
+    response = answer_request(node, request_)
 
-    assert answer.term == 7
+    assert response.term == 7
     assert load_ballot(store).term == 7
 
 
 @pytest.mark.parametrize(
     "request_", [append_request(2), vote_request(2, last=(9, 2)), pre_vote_request(2, last=(9, 2))], ids=str
 )
-def test_a_request_of_a_stale_term_is_refused_with_the_current_one(request_):
+def test_request_with_stale_term_is_rejected_with_the_current_term(request_):
     node = server("1", term=3)
 
-    answer = answer_request(node, request_)
+    response = answer_request(node, request_)
 
-    assert answer.term == 3
-    assert not getattr(answer, "granted", False)
-    assert not getattr(answer, "success", False)
+    assert response.term == 3
+    assert not getattr(response, "granted", False)
+    assert not getattr(response, "success", False)
     assert node.state.ballot == Ballot(3)
 
 
-def test_a_new_term_comes_with_an_unspent_vote():
+def test_new_term_clears_the_vote():
     assert Ballot(3, "s2").at_term(4) == Ballot(4, None)
 
 
-def test_a_term_that_is_not_new_leaves_the_vote_as_it_is():
+def test_same_or_lower_term_keeps_the_vote():
     assert Ballot(3, "s2").at_term(3) == Ballot(3, "s2")
     assert Ballot(3, "s2").at_term(2) == Ballot(3, "s2")
 
@@ -71,7 +71,7 @@ def test_a_term_that_cannot_be_stored_is_not_adopted():
     assert node.state.ballot.term == 3
 
 
-def test_the_current_term_never_goes_back():
+def test_current_term_never_decreases():
     node = server(term=3)
 
     with pytest.raises(CorruptStoreError, match="§5.1"):

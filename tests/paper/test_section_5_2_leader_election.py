@@ -21,10 +21,10 @@ from pyraft.messages import (
 )
 from tests.support.nodes import S1_TO_S3, S1_TO_S5, append_request, eventually, server, stage, vote_request
 
-IMPATIENT = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_timeout=0.02)
+SHORT_TIMEOUTS = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_timeout=0.02)
 
 
-# -- who wins --
+# Winning an election
 
 
 @pytest.mark.parametrize(("votes", "wins"), [("s1", False), ("s1 s2", False), ("s1 s2 s3", True)])
@@ -32,17 +32,17 @@ def test_a_candidate_wins_with_the_votes_of_a_majority(votes, wins):
     assert is_elected(S1_TO_S5, set(votes.split())) is wins
 
 
-def test_votes_of_strangers_count_for_nothing():
+def test_votes_of_non_members_do_not_count():
     assert not is_elected(S1_TO_S5, {"s1", "s2", "s8", "s9"})
 
 
-def test_a_cluster_without_voters_elects_nobody():
+def test_cluster_without_voters_elects_no_leader():
     assert not is_elected(type(S1_TO_S5)(), {"s1"})
 
 
-def test_the_same_voter_answering_twice_is_one_vote():
-    # Five servers, and only s2 grants: however often it says so, two votes are no majority.
-    with stage(("s2", "s3", "s4", "s5"), **IMPATIENT) as s:
+def test_repeated_grants_from_one_voter_count_once():
+    # Only s2 grants its vote. However often it responds, two of five votes are not a quorum.
+    with stage(("s2", "s3", "s4", "s5"), **SHORT_TIMEOUTS) as s:
         for silent in (s.s3, s.s4, s.s5):
             silent.mute = True
 
@@ -52,10 +52,10 @@ def test_the_same_voter_answering_twice_is_one_vote():
         assert not s.s2.received(RequestVoteRequest)
 
 
-# -- randomized timeouts, split votes --
+# Randomized timeouts and split votes
 
 
-def test_a_vote_of_an_older_election_counts_for_nothing():
+def test_votes_from_an_earlier_election_do_not_count():
     node = server("1", term=2, configuration=S1_TO_S3)
     node.spawn = lambda name, run: None
     for voter in ("s2", "s3"):
@@ -63,10 +63,10 @@ def test_a_vote_of_an_older_election_counts_for_nothing():
         node.inbox.put(VoteReceived(object(), voter, late))
     node.inbox.put(StopRequested())
 
-    assert Candidate(node, is_transfer=True).run().role is RoleName.STOP  # and not that of a leader
+    assert Candidate(node, is_transfer=True).run().role is RoleName.STOP  # rather than LEADER
 
 
-def test_an_election_timeout_is_drawn_from_a_fixed_interval_anew_each_time():
+def test_election_timeout_is_drawn_at_random_from_a_fixed_interval():
     rng = random.Random(5)
 
     drawn = [randomized(0.15, rng) for _ in range(1000)]
@@ -83,23 +83,23 @@ def test_servers_draw_different_timeouts():
     assert [randomized(1, one) for _ in range(5)] != [randomized(1, other) for _ in range(5)]
 
 
-def test_a_follower_is_sent_several_heartbeats_within_its_patience():
+def test_several_heartbeats_are_sent_per_heartbeat_timeout():
     rng = random.Random(1)
 
     assert all(0.1 <= heartbeat_interval(1.0, rng) <= 0.2 for _ in range(1000))
 
 
-def test_a_follower_that_hears_from_nobody_stands_for_election():
-    with stage(**IMPATIENT) as s:
+def test_follower_without_leader_contact_starts_an_election():
+    with stage(**SHORT_TIMEOUTS) as s:
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
         asked = s.s2.received(RequestVoteRequest)[0]
-        assert asked.term == 2  # the bootstrap entry is of term 1
+        assert asked.term == 2  # the bootstrap entry has term 1
         assert asked.last_log_index == 1
 
 
-def test_a_candidate_raises_its_term_and_has_voted_for_itself_before_it_asks():
-    with stage(pre_vote=False, votes=False, **IMPATIENT) as s:
+def test_candidate_increments_term_and_votes_for_itself_before_requesting_votes():
+    with stage(pre_vote=False, votes=False, **SHORT_TIMEOUTS) as s:
         eventually(lambda: s.s2.received(RequestVoteRequest))
 
         ballot = s.raft._state.ballot
@@ -107,8 +107,8 @@ def test_a_candidate_raises_its_term_and_has_voted_for_itself_before_it_asks():
         assert ballot.term >= s.s2.received(RequestVoteRequest)[0].term == 2
 
 
-def test_a_split_vote_ends_with_a_new_election_in_a_new_term():
-    with stage(pre_vote=False, votes=False, **IMPATIENT) as s:
+def test_split_vote_leads_to_a_new_election_in_a_new_term():
+    with stage(pre_vote=False, votes=False, **SHORT_TIMEOUTS) as s:
         eventually(lambda: len({request.term for request in s.s2.received(RequestVoteRequest)}) >= 3)
 
         s.s3.votes = True
@@ -118,31 +118,31 @@ def test_a_split_vote_ends_with_a_new_election_in_a_new_term():
         assert terms == sorted(terms)
 
 
-def test_a_candidate_that_hears_from_a_leader_of_its_term_follows_it():
+def test_candidate_follows_a_leader_of_its_own_term():
     with stage(
         votes=False, election_timeout=60.0, heartbeat_timeout=0.02, leader_lease_timeout=0.02, pre_vote=False
     ) as s:
         eventually(lambda: s.raft.state is RaftState.CANDIDATE and s.raft.term == 2)
 
-        answer = s.s3.sends(append_request(2, leader="s3"))
+        response = s.s3.sends(append_request(2, leader="s3"))
 
-        assert answer.success
+        assert response.success
         assert s.raft.leader_id == "s3"
 
 
-def test_a_candidate_refuses_a_leader_of_an_older_term_and_remains_candidate():
+def test_candidate_rejects_leader_with_stale_term():
     with stage(
         votes=False, election_timeout=60.0, heartbeat_timeout=0.02, leader_lease_timeout=0.02, pre_vote=False
     ) as s:
         eventually(lambda: s.raft.state is RaftState.CANDIDATE and s.raft.term == 2)
 
-        answer = s.s3.sends(append_request(1, leader="s3"))
+        response = s.s3.sends(append_request(1, leader="s3"))
 
-        assert (answer.success, answer.term) == (False, 2)
+        assert (response.success, response.term) == (False, 2)
         assert s.raft.state is RaftState.CANDIDATE
 
 
-def test_a_candidate_that_learns_of_a_larger_term_gives_up_and_adopts_it():
+def test_candidate_steps_down_and_adopts_a_higher_term():
     with stage(
         votes=False, election_timeout=60.0, heartbeat_timeout=0.02, leader_lease_timeout=0.02, pre_vote=False
     ) as s:
@@ -150,16 +150,16 @@ def test_a_candidate_that_learns_of_a_larger_term_gives_up_and_adopts_it():
 
         eventually(lambda: s.raft.term >= 9)
 
-        # It stands again later, in a term that nobody has seen yet.
+        # The server campaigns again later, in a new term.
         eventually(lambda: any(request.term > 9 for request in s.s2.received(RequestVoteRequest)))
 
 
-def test_a_follower_that_hears_heartbeats_stays_a_follower():
+def test_follower_that_receives_heartbeats_starts_no_election():
     with stage(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3) as s:
         s.s2.sends(append_request(5))
         began = heard = time.monotonic()
 
-        while heard - began < 0.7:  # more than the longest patience
+        while heard - began < 0.7:  # longer than the maximum randomized timeout
             accepted = s.s2.sends(append_request(5)).success
             before, heard = heard, time.monotonic()
             if heard - before > 0.25:
@@ -169,10 +169,10 @@ def test_a_follower_that_hears_heartbeats_stays_a_follower():
         assert not s.s3.received(RequestPreVoteRequest)
 
 
-# -- leaders --
+# Leaders
 
 
-def test_a_new_leader_speaks_at_once_so_that_nobody_else_stands():
+def test_new_leader_sends_heartbeats_immediately():
     with stage() as s:
         s.make_it_lead()
 
@@ -181,7 +181,7 @@ def test_a_new_leader_speaks_at_once_so_that_nobody_else_stands():
         assert {r.term for r in s.s3.received(AppendEntriesRequest)} == {s.raft.term}
 
 
-def test_a_leader_that_is_answered_from_a_larger_term_steps_down():
+def test_leader_steps_down_on_response_with_higher_term():
     with stage() as s:
         s.make_it_lead()
         term = s.raft.term
@@ -193,39 +193,39 @@ def test_a_leader_that_is_answered_from_a_larger_term_steps_down():
         assert s.raft.term == term + 3
 
 
-def test_a_leader_that_hears_from_a_leader_of_a_later_term_follows_it():
+def test_leader_follows_a_leader_of_a_later_term():
     with stage() as s:
         s.make_it_lead()
         later = s.raft.term + 1
 
-        answer = s.s3.sends(append_request(later, leader="s3"))
+        response = s.s3.sends(append_request(later, leader="s3"))
 
-        assert answer.success
+        assert response.success
         assert (s.raft.state, s.raft.leader_id, s.raft.term) == (RaftState.FOLLOWER, "s3", later)
 
 
-def test_a_server_of_a_single_voter_cluster_elects_itself():
-    with stage((), **IMPATIENT) as s:
+def test_single_voter_elects_itself():
+    with stage((), **SHORT_TIMEOUTS) as s:
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
         assert s.raft.apply(b"alone").result(30) == b"ALONE"
 
 
-# -- what a vote says about leaders --
+# Effect of a vote on the known leader
 
 
-def test_whoever_votes_in_a_new_term_no_longer_names_the_leader_of_the_old_one():
+def test_voting_in_a_new_term_clears_the_known_leader():
     node = server("1", term=1, configuration=S1_TO_S5)
     on_append_entries(node, append_request(1, leader="s2"))
-    node.runtime.at += 60  # s2 fell silent
+    node.runtime.at += 60  # s2 stops sending heartbeats
 
     assert on_request_vote(node, vote_request(2, last=(1, 1), candidate="s3")).granted
 
     assert node.state.leader is None
 
 
-def test_a_vote_for_a_candidate_that_fails_does_not_protect_the_silent_old_leader():
-    # s3 got our vote and lost.  s4 stands soon after: nobody leads, so it must be heard.
+def test_vote_for_a_losing_candidate_does_not_restore_leader_stickiness():
+    # s1 votes for s3, which loses. When s4 campaigns soon after, there is no leader to protect.
     node = server("1", term=1, configuration=S1_TO_S5)
     on_append_entries(node, append_request(1, leader="s2"))
     node.runtime.at += 60

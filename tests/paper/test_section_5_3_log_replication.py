@@ -1,6 +1,6 @@
-"""§5.3: the leader makes every follower's log equal to its own.
+"""§5.3: the leader brings every follower's log into agreement with its own.
 
-Logs are written as Figure 7 draws them: one digit per entry, its term, from index 1.
+Logs use the notation of Figure 7: one digit per entry, giving its term, starting at index 1.
 """
 
 import pytest
@@ -24,30 +24,30 @@ FIGURE_7_FOLLOWERS = {
     "c has one entry too many": "11144556666",
     "d has two of a later term": "111445566677",
     "e has two that were never committed": "1114444",
-    "f led terms 2 and 3 and told nobody": "11122233333",
+    "f has unreplicated entries of terms 2 and 3": "11122233333",
 }
 
 
 def replicate(leader, follower, term, batch=1):
-    """Do as the leader does: probe backwards until accepted, then send the rest; return the refusals."""
-    next_index, refused = len(leader), 0
+    """Probe backward until the follower accepts, send the remaining entries, and return the rejection count."""
+    next_index, rejected = len(leader), 0
     while True:
         prev = next_index - 1
         prev_term = int(leader[prev - 1]) if prev else 0
         sent = entries(leader)[prev : prev + batch]
-        answer = on_append_entries(follower, append_request(term, prev=(prev, prev_term), logs=sent))
-        if answer.success:
+        response = on_append_entries(follower, append_request(term, prev=(prev, prev_term), logs=sent))
+        if response.success:
             next_index += len(sent)
             if next_index > len(leader):
-                return refused
+                return rejected
         else:
-            refused += 1
-            next_index = next_index_after_rejection(next_index, answer.last_log)
+            rejected += 1
+            next_index = next_index_after_rejection(next_index, response.last_log)
 
 
 @pytest.mark.parametrize("batch", [1, 3, 100])
 @pytest.mark.parametrize("follower_log", FIGURE_7_FOLLOWERS.values(), ids=FIGURE_7_FOLLOWERS)
-def test_figure_7_every_follower_ends_with_the_log_of_the_leader_of_term_8(follower_log, batch):
+def test_figure_7_every_follower_converges_to_the_leaders_log(follower_log, batch):
     leader = FIGURE_7_LEADER + "8"  # a new leader starts by appending a no-op
     follower = server(follower_log, term=7)
 
@@ -64,10 +64,10 @@ def test_figure_7_every_follower_ends_with_the_log_of_the_leader_of_term_8(follo
         ("c has one entry too many", 11),
         ("d has two of a later term", 11),
         ("e has two that were never committed", 6),
-        ("f led terms 2 and 3 and told nobody", 4),
+        ("f has unreplicated entries of terms 2 and 3", 4),
     ],
 )
-def test_figure_7_the_first_entry_that_is_sent_anew_is_where_the_logs_part(name, conflict):
+def test_figure_7_first_entry_to_store_is_where_the_logs_diverge(name, conflict):
     log = node_log(FIGURE_7_FOLLOWERS[name])
 
     known = count_already_stored(entries(FIGURE_7_LEADER + "8"), log.last.index, log.term_at)
@@ -75,8 +75,8 @@ def test_figure_7_the_first_entry_that_is_sent_anew_is_where_the_logs_part(name,
     assert known + 1 == conflict
 
 
-def test_a_leader_never_changes_its_own_log_to_please_a_follower():
-    # What replicate() shows the follower are only values: the rule has no way back to the leader.
+def test_replication_leaves_the_leaders_log_unchanged():
+    # replicate() passes only values to the follower, so the handler cannot modify the leader's log.
     leader = node_log(FIGURE_7_LEADER)
     follower = server(FIGURE_7_FOLLOWERS["d has two of a later term"], term=7)
 
@@ -85,11 +85,11 @@ def test_a_leader_never_changes_its_own_log_to_please_a_follower():
     assert terms(leader) == FIGURE_7_LEADER
 
 
-def test_a_refusal_moves_next_index_back_by_one():
+def test_rejection_decrements_next_index():
     assert next_index_after_rejection(next_index=11, last_log_hint=12) == 10
 
 
-def test_a_follower_that_is_far_behind_is_reached_in_one_step():
+def test_last_index_hint_skips_to_the_end_of_a_short_log():
     assert next_index_after_rejection(next_index=1000, last_log_hint=3) == 4
 
 
@@ -99,16 +99,16 @@ def test_next_index_never_falls_below_the_first_entry():
 
 
 @given(st.integers(2, 10_000), st.integers(0, 20_000))
-def test_every_refusal_makes_progress_so_probing_ends(next_index, hint):
+def test_every_rejection_lowers_next_index_so_probing_terminates(next_index, hint):
     assert 1 <= next_index_after_rejection(next_index, hint) < next_index
 
 
-def test_figure_7_b_is_found_at_the_second_attempt():
+def test_figure_7_b_matches_on_the_second_probe():
     follower = server(FIGURE_7_FOLLOWERS["b misses six entries"], term=4)
 
-    refused = replicate(FIGURE_7_LEADER + "8", follower, term=8)
+    rejected = replicate(FIGURE_7_LEADER + "8", follower, term=8)
 
-    assert refused == 1
+    assert rejected == 1
 
 
 ascending = st.lists(st.integers(1, 7), max_size=12).map(lambda terms_: "".join(map(str, sorted(terms_))))
@@ -116,10 +116,10 @@ ascending = st.lists(st.integers(1, 7), max_size=12).map(lambda terms_: "".join(
 
 @settings(max_examples=200, deadline=None)
 @given(st.integers(0, 12), ascending, ascending, st.integers(1, 5))
-def test_whatever_a_follower_holds_it_ends_with_the_leaders_log(shared, leader, follower, batch):
+def test_any_follower_log_converges_to_the_leaders_log(shared, leader, follower, batch):
     leader += "8"
     agreed = leader[: min(shared, len(leader) - 1)]
-    # After the common part the follower has entries that no leader's log has: other terms.
+    # After the common prefix, the follower has only terms that do not occur in the leader's log.
     rest = "".join(t for t in follower if t > agreed[-1:] and t not in leader)
     node = server(agreed + rest, term=7)
 
@@ -128,17 +128,17 @@ def test_whatever_a_follower_holds_it_ends_with_the_leaders_log(shared, leader, 
     assert terms(node.state.log) == leader
 
 
-def test_a_log_that_agrees_on_an_entry_agrees_on_all_before_it_because_each_append_was_checked():
-    # The induction step: entry 5 is taken only where entry 4 is the leader's.
+def test_entry_is_appended_only_after_a_matching_predecessor():
+    # The induction step of Log Matching: entry 5 is accepted only if entry 4 matches the leader's.
     follower = server("1112", term=2)
 
-    refused = on_append_entries(follower, append_request(4, prev=(4, 4), logs=entries("4", first=5)))
+    rejected = on_append_entries(follower, append_request(4, prev=(4, 4), logs=entries("4", first=5)))
 
-    assert not refused.success
+    assert not rejected.success
     assert terms(follower.state.log) == "1112"
 
 
-# -- one round trip for each term in conflict, not for each entry (§5.3, at its end) --
+# One round trip per conflicting term instead of one per entry (end of §5.3)
 
 
 def term_in(terms):
@@ -146,7 +146,7 @@ def term_in(terms):
 
 
 def probes_until_agreement(leader, follower):
-    """How many requests a leader needs to find where the follower's log agrees with its own."""
+    """Return the number of probes needed to find a matching index, and that index."""
     next_index, probes = len(leader) + 1, 0
     while True:
         probes += 1
@@ -163,9 +163,9 @@ ascending_terms = st.lists(st.integers(1, 6), max_size=60).map(sorted)
 
 
 @given(ascending_terms, ascending_terms)
-def test_hints_find_agreement_in_about_one_probe_for_each_term(leader, follower):
-    # Made-up logs may hold equal positions behind different beginnings, which real ones cannot:
-    # what is found is then an agreement all the same, never a position where they differ.
+def test_hints_find_a_match_in_about_one_probe_per_term(leader, follower):
+    # Unlike real logs, generated logs may match at an index although their prefixes differ. The index that is
+    # found must still be a match.
     probes, agreed = probes_until_agreement(leader, follower)
 
     assert term_in(leader)(agreed) == term_in(follower)(agreed)
@@ -173,14 +173,14 @@ def test_hints_find_agreement_in_about_one_probe_for_each_term(leader, follower)
 
 
 @given(ascending_terms, ascending_terms)
-def test_hints_never_jump_over_an_agreement(leader, follower):
+def test_hints_never_skip_a_matching_index(leader, follower):
     _, agreed = probes_until_agreement(leader, follower)
     later = range(agreed + 1, min(len(leader), len(follower)) + 1)
 
     assert not any(leader[index - 1] == follower[index - 1] for index in later)
 
 
-def test_a_thousand_entries_in_conflict_cost_two_probes():
+def test_thousand_conflicting_entries_need_two_probes():
     leader, follower = [1] * 10 + [3] * 1000, [1] * 10 + [2] * 1000
 
     assert probes_until_agreement(leader, follower) == (2, 10)

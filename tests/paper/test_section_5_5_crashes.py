@@ -1,4 +1,4 @@
-"""§5.5: Raft RPCs are idempotent, so a server that does not answer is simply asked again."""
+"""§5.5: Raft RPCs are idempotent, so the sender retries them until it gets a response."""
 
 import pytest
 
@@ -17,41 +17,41 @@ from tests.support.nodes import (
 
 
 @pytest.mark.parametrize("times", [2, 5])
-def test_the_same_append_entries_again_does_no_harm(times):
+def test_append_entries_is_idempotent(times):
     node = server("11", term=2)
     request = append_request(2, prev=(2, 1), logs=entries("22", first=3), commit=3)
 
-    answers = [on_append_entries(node, request) for _ in range(times)]
+    responses = [on_append_entries(node, request) for _ in range(times)]
 
-    assert len(set(answers)) == 1
+    assert len(set(responses)) == 1
     assert terms(node.state.log) == "1122"
     assert node.state.commit_index == 3
 
 
-def test_the_same_request_vote_again_gets_the_same_answer():
+def test_request_vote_is_idempotent():
     node = server("11", term=2)
 
-    answers = [on_request_vote(node, vote_request(3, last=(2, 1))) for _ in range(3)]
+    responses = [on_request_vote(node, vote_request(3, last=(2, 1))) for _ in range(3)]
 
-    assert len(set(answers)) == 1
-    assert answers[0].granted
+    assert len(set(responses)) == 1
+    assert responses[0].granted
 
 
-def test_a_server_that_crashed_after_the_write_and_before_the_answer_takes_the_repeat():
+def test_retry_succeeds_after_crash_between_write_and_response():
     store = FailingStore()
     node = server(store=store)
     request = append_request(1, logs=entries("111"), commit=2)
-    on_append_entries(node, request)  # the answer is lost with the server
+    on_append_entries(node, request)  # the crash loses the response
 
     again = restarted(node, store)
-    answer = on_append_entries(again, request)
+    response = on_append_entries(again, request)
 
-    assert answer.success
+    assert response.success
     assert terms(again.state.log) == "111"
     assert again.state.commit_index == 2
 
 
-def test_requests_that_arrive_in_the_wrong_order_leave_the_longer_log():
+def test_reordered_requests_keep_the_longer_log():
     node = server("1", term=2)
     first = append_request(2, prev=(1, 1), logs=entries("2", first=2))
     second = append_request(2, prev=(1, 1), logs=entries("222", first=2))
@@ -62,7 +62,7 @@ def test_requests_that_arrive_in_the_wrong_order_leave_the_longer_log():
     assert terms(node.state.log) == "1222"
 
 
-def test_the_commit_index_is_volatile_and_learned_anew():
+def test_commit_index_is_volatile():
     store = FailingStore()
     node = server(store=store)
     on_append_entries(node, append_request(1, logs=entries("111"), commit=3))
@@ -73,7 +73,7 @@ def test_the_commit_index_is_volatile_and_learned_anew():
     assert terms(again.state.log) == "111"
 
 
-def test_a_leader_asks_a_silent_follower_again_until_it_answers():
+def test_leader_retries_until_follower_responds():
     with stage(election_timeout=5.0, heartbeat_timeout=5.0, leader_lease_timeout=5.0) as s:
         s.network.drop(src="s1", dst="s3", when=lambda m: isinstance(m, AppendEntriesRequest) and m.entries)
         s.s3.is_strict = True
@@ -87,7 +87,7 @@ def test_a_leader_asks_a_silent_follower_again_until_it_answers():
         assert indexes(s.s3.received_entries())[-1] == s.raft.last_index
 
 
-def test_a_crashed_minority_does_not_keep_the_others_from_going_on():
+def test_crashed_minority_does_not_block_progress():
     with stage() as s:
         s.s3.transport.close()
         s.make_it_lead()

@@ -1,7 +1,8 @@
-"""What a compiler would silently change does not stand in the modules that tools/compiled.txt lists.
+"""Check the modules in tools/compiled.txt for constructs whose behavior mypyc would silently change.
 
-mypyc compiles typed Python as it stands, refuses much that it cannot do, and takes some that then does something else.
-Here is what it takes; what only the types say is refused by tools/build_compiled.py.
+mypyc rejects most code that it cannot compile, but accepts a few constructs that then behave differently.
+This file finds those that are visible in the syntax; tools/build_compiled.py finds those that need type
+information.
 """
 
 from __future__ import annotations
@@ -17,74 +18,81 @@ import pytest
 PROJECT = Path(__file__).parents[2]
 MODULES = runpy.run_path(str(PROJECT / "tools" / "build_compiled.py"))["modules"]()
 
-LOOKS_INSIDE = {"__dict__", "__slots__", "__code__", "__annotations__", "__defaults__", "__wrapped__"}
+INTROSPECTION_ATTRIBUTES = {
+    "__dict__",
+    "__slots__",
+    "__code__",
+    "__annotations__",
+    "__defaults__",
+    "__wrapped__",
+}
 
 
-def traps(source: str) -> Iterator[str]:
-    """What would run otherwise once compiled, each with its line."""
+def unsafe_constructs(source: str) -> Iterator[str]:
+    """Yield a message, with the line number, for each construct that behaves differently when compiled."""
     for node in ast.walk(ast.parse(source)):
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 yield from _reused_names(node)
             case ast.For(iter=ast.GeneratorExp()):
-                yield f"{node.lineno}: the loop takes all of the generator before it begins: write a loop in a loop"
-            case ast.Attribute(attr=name) if name in LOOKS_INSIDE:
+                yield f"{node.lineno}: a compiled loop exhausts the generator first; use nested loops"
+            case ast.Attribute(attr=name) if name in INTROSPECTION_ATTRIBUTES:
                 yield f"{node.lineno}: compiled code has no {name}"
             case ast.Delete(targets=targets) if any(isinstance(one, ast.Attribute) for one in targets):
-                yield f"{node.lineno}: an attribute cannot be deleted, so nobody can claim it by that"
+                yield f"{node.lineno}: an attribute cannot be deleted in compiled code"
 
 
 def _reused_names(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[str]:
-    """A name has one type in a function: that of the first clause."""
+    """Report a name bound to two exception types. mypyc gives it the type of the first ``except`` clause."""
     caught = defaultdict(set)
-    for node in _of_this_function(function):
+    for node in _walk_own_scope(function):
         if isinstance(node, ast.ExceptHandler) and node.name and node.type:
             caught[node.name].add(ast.unparse(node.type))
             if len(caught[node.name]) == 2:
-                yield f"{node.lineno}: {node.name} is the name of another error in {function.name}(): take two names"
+                yield f"{node.lineno}: {node.name} names two exception types in {function.name}(); rename one"
 
 
-def _of_this_function(function: ast.AST) -> Iterator[ast.AST]:
+def _walk_own_scope(function: ast.AST) -> Iterator[ast.AST]:
     for node in ast.iter_child_nodes(function):
         yield node
         if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
-            yield from _of_this_function(node)
+            yield from _walk_own_scope(node)
 
 
-def test_the_list_names_files():
+def test_listed_modules_exist():
     assert len(MODULES) > 20
     assert all((PROJECT / name).is_file() for name in MODULES)
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_nothing_in_it_would_run_otherwise_once_compiled(name):
-    found = list(traps((PROJECT / name).read_text(encoding="utf-8")))
+def test_module_has_no_construct_that_changes_when_compiled(name):
+    found = list(unsafe_constructs((PROJECT / name).read_text(encoding="utf-8")))
 
     assert not found, "\n".join(["", *(f"{name}:{trap}" for trap in found)])
 
 
-PLANTED = {
+UNSAFE_EXAMPLES = {
     "a name for two errors": (
         "def f():\n try:\n  g()\n except KeyError as e:\n  h(e)\n except OSError as e:\n  h(e)",
-        "6: e is the name of another error in f()",
+        "6: e names two exception types in f()",
     ),
     "a generator that a loop does not exhaust": (
         "for x in (g(y) for y in z):\n break",
-        "1: the loop takes all",
+        "1: a compiled loop exhausts",
     ),
-    "what Python keeps of a class": ("a.__slots__", "1: compiled code has no __slots__"),
-    "a claim": ("del a.b", "1: an attribute cannot be deleted"),
+    "class introspection": ("a.__slots__", "1: compiled code has no __slots__"),
+    "attribute deletion": ("del a.b", "1: an attribute cannot be deleted"),
 }
 
 
-@pytest.mark.parametrize(("source", "objection"), PLANTED.values(), ids=PLANTED)
-def test_a_trap_is_found(source, objection):
-    (found,) = traps(source)
+@pytest.mark.parametrize(("source", "objection"), UNSAFE_EXAMPLES.values(), ids=UNSAFE_EXAMPLES)
+def test_checker_reports_unsafe_construct(source, objection):
+    (found,) = unsafe_constructs(source)
 
     assert found.startswith(objection)
 
 
-def test_one_name_for_one_kind_of_error_is_fine():
+def test_checker_allows_reusing_a_name_for_the_same_exception_type():
     handler = "try:\n  g()\n except KeyError as e:\n  h(e)\n "
 
-    assert not list(traps(f"def f():\n {handler}{handler}pass"))
+    assert not list(unsafe_constructs(f"def f():\n {handler}{handler}pass"))

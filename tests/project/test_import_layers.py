@@ -101,7 +101,7 @@ NOT_SIMULATED = [
     "testing.*",
 ]
 
-# External modules, and who may import each at run time.
+# External modules, and the modules that may import each at run time.
 CONFINED = {
     **dict.fromkeys(["threading", "_thread", "queue", "time", "random", "secrets", "uuid"], NOT_SIMULATED),
     "datetime": [*NOT_SIMULATED, "logstore._lmdb.directory"],
@@ -396,7 +396,7 @@ def test_the_checker_accepts_a_package_without_imports(empty_package):
 
 
 @pytest.mark.parametrize(("file", "source", "reason"), FORBIDDEN.values(), ids=FORBIDDEN)
-def test_the_checker_reports(empty_package, file, source, reason):
+def test_checker_reports_forbidden_import(empty_package, file, source, reason):
     write(empty_package, file, source)
 
     (found,) = violations(empty_package)
@@ -406,13 +406,13 @@ def test_the_checker_reports(empty_package, file, source, reason):
 
 
 @pytest.mark.parametrize(("file", "source"), ALLOWED.values(), ids=ALLOWED)
-def test_the_checker_allows(empty_package, file, source):
+def test_checker_accepts_allowed_import(empty_package, file, source):
     write(empty_package, file, source)
 
     assert violations(empty_package) == []
 
 
-def test_the_checker_reports_a_cycle_that_is_closed_by_a_type(empty_package):
+def test_checker_reports_cycle_through_type_only_import(empty_package):
     write(empty_package, "transport/inmem.py", "from .tls import x")
     write(empty_package, "transport/tls.py", TYPE_ONLY + "from .inmem import y")
 

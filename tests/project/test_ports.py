@@ -1,4 +1,4 @@
-"""Tests that run side by side keep off each other's ports."""
+"""Tests for the port allocator, which keeps parallel test processes from sharing ports."""
 
 import itertools
 import json
@@ -28,13 +28,13 @@ def printed(program, *arguments, folder=PROJECT):
     return json.loads(subprocess.check_output(command, cwd=folder, timeout=60))
 
 
-def test_another_process_gets_no_port_of_a_server_that_does_not_listen_yet():
+def test_reserved_ports_are_not_given_to_another_process():
     own = free_ports(3)
 
     assert not set(own) & set(printed(OTHER, own[0]))
 
 
-def test_a_row_begins_again_behind_a_port_that_is_listened_on(monkeypatch):
+def test_consecutive_range_restarts_after_a_port_in_use(monkeypatch):
     own = free_ports(5)
     monkeypatch.setattr(ports, "_numbers", itertools.count(own[0] - PORTS.start))
 
@@ -42,7 +42,7 @@ def test_a_row_begins_again_behind_a_port_that_is_listened_on(monkeypatch):
         assert free_ports(3) == own[2:]
 
 
-def test_the_search_ends_when_no_row_is_long_enough(monkeypatch):
+def test_allocation_fails_if_no_range_is_long_enough(monkeypatch):
     first, _, last = free_ports(3)
     monkeypatch.setattr(ports, "PORTS", range(first, last + 1))
 
@@ -50,7 +50,7 @@ def test_the_search_ends_when_no_row_is_long_enough(monkeypatch):
         free_ports(4)
 
 
-def test_the_demo_takes_other_ports():
+def test_demo_ports_are_outside_the_test_range():
     program = "import cluster; print(cluster.PORTS.start)"
 
     assert printed(program, folder=PROJECT / "examples" / "failover_demo") >= PORTS.stop

@@ -1,4 +1,4 @@
-"""The project around the package: its files, its commands and its metadata agree."""
+"""Consistency checks for the repository's files, make targets and package metadata."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ FILES = [
     "tools/make_env.sh",
 ]
 
-# Put together here, so that this file does not hold what it looks for.
+# The patterns are assembled from parts so that this file does not match them.
 FORBIDDEN = {
-    "a path of somebody's machine": r"(?<![\w.~-])/(?:work|root|home)/\w",
+    "a machine-specific path": r"(?<![\w.~-])/(?:work|root|home)/\w",
     "the host of a package registry": "|".join(
         rf"\b{host}\.{top}\b"
         for host, top in [
@@ -49,16 +49,16 @@ FORBIDDEN = {
     ),
 }
 
-needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="there is no make here")
+needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_there_is(name):
+def test_required_file_exists(name):
     assert (PROJECT / name).is_file()
 
 
 @pytest.mark.parametrize("name", [".ci/run", "tools/make_env.sh"])
-def test_is_executable(name):
+def test_script_is_executable(name):
     assert os.access(PROJECT / name, os.X_OK)
 
 
@@ -68,7 +68,7 @@ def test_the_changelog_starts_with_the_version_of_the_package():
     assert headings[0] == pyraft.__version__
 
 
-def test_the_license_is_the_one_that_the_metadata_names():
+def test_license_file_matches_the_metadata():
     assert setup_cfg()["metadata"]["license_expression"] == "Apache-2.0"
     assert "Apache License\n                           Version 2.0" in read("LICENSE")
 
@@ -78,7 +78,7 @@ def test_the_license_is_the_one_that_the_metadata_names():
 
 @needs_make
 def test_make_without_a_target_explains_every_target():
-    makefile = read("Makefile").replace("\\\n", " ")  # a line may go on after a backslash
+    makefile = read("Makefile").replace("\\\n", " ")  # join continuation lines
     targets = re.findall(r"^([a-z][\w-]*):(?!=)", makefile, flags=re.MULTILINE)
     (phony,) = re.findall(r"^\.PHONY: (.*)$", makefile, flags=re.MULTILINE)
 
@@ -93,12 +93,12 @@ def test_make_without_a_target_explains_every_target():
     "target",
     ["demo", "test", "check", "proto", "bench", "bench-peers", "bench-all", "bench-compare", "clean"],
 )
-def test_make_knows(target):
+def test_make_target_exists(target):
     make("-n", target)
 
 
 def make(*arguments: str) -> str:
-    # A make around this one must not hand its flags on.
+    # Do not inherit flags from an enclosing make.
     environment = {
         name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS")
     }
@@ -109,7 +109,7 @@ def make(*arguments: str) -> str:
     return done.stdout
 
 
-def test_a_python_that_does_not_run_is_passed_over(tmp_path):
+def test_broken_python_is_skipped(tmp_path):
     shim = program(tmp_path / "shims" / "python3.13", "echo 'python3.13: not installed' >&2; exit 127")
     works = program(tmp_path / "bin" / "python3.13", 'test "$1" = -c || echo "$0 $*"')
 
@@ -118,7 +118,7 @@ def test_a_python_that_does_not_run_is_passed_over(tmp_path):
     assert made.stdout.strip() == f"{works} {PROJECT / 'tools/make_env.py'} {tmp_path / 'new'}"
 
 
-def test_a_later_python_is_taken_before_an_earlier_one(tmp_path):
+def test_newer_python_is_preferred(tmp_path):
     older = program(tmp_path / "first" / "python3.11", 'test "$1" = -c || echo "$0 $*"')
     newer = program(tmp_path / "second" / "python3.12", 'test "$1" = -c || echo "$0 $*"')
 
@@ -127,7 +127,7 @@ def test_a_later_python_is_taken_before_an_earlier_one(tmp_path):
     assert made.stdout.startswith(f"{newer} ")
 
 
-def test_where_no_python_works_the_reader_is_told_what_to_do(tmp_path):
+def test_missing_python_error_says_what_to_do(tmp_path):
     shim = program(tmp_path / "shims" / "python3", "exit 127")
 
     made = make_env(tmp_path / "new", path=[shim.parent])
@@ -139,8 +139,8 @@ def test_where_no_python_works_the_reader_is_told_what_to_do(tmp_path):
     assert not (tmp_path / "new").exists()
 
 
-def test_the_demo_gets_what_pyraft_needs_and_tests_the_rest(tmp_path):
-    """With a Python that notes what pip is asked for, and does nothing."""
+def test_demo_installs_runtime_dependencies_and_default_installs_dev_extra(tmp_path):
+    """Uses a fake Python that only records the pip commands."""
     script = 'case "$*" in *"pip install"*) echo "$*" >>"${0%/*}/../asked"; echo "Collecting this>=1";; esac'
     program(tmp_path / "bin" / "python", script)
     tool = [sys.executable, str(PROJECT / "tools" / "make_env.py"), str(tmp_path)]
@@ -159,7 +159,7 @@ def test_the_demo_gets_what_pyraft_needs_and_tests_the_rest(tmp_path):
     assert again.stdout == ""
 
 
-def test_a_set_up_that_fails_shows_what_pip_said_and_begins_again(tmp_path):
+def test_failed_setup_shows_pip_output_and_is_retried(tmp_path):
     program(
         tmp_path / "bin" / "python",
         'case "$*" in *"pip install"*) echo "ERROR: no such thing"; exit 1;; esac',
@@ -192,7 +192,7 @@ def make_env(*arguments: str | Path, path: list[Path]) -> subprocess.CompletedPr
 # Dependencies
 
 
-def test_the_floors_of_dependencies_are_what_the_generated_code_asks_for():
+def test_minimum_dependency_versions_match_the_generated_code():
     stamps = {
         "protobuf": [stamp(path, r"^# Protobuf Python Version: ([\d.]+)$") for path in generated("*_pb2.py")],
         "grpcio": [
@@ -207,7 +207,7 @@ def test_the_floors_of_dependencies_are_what_the_generated_code_asks_for():
             assert floor(package) == version, f"{package}: raise or lower it in setup.cfg"
 
 
-def test_the_generator_is_pinned_and_not_newer_than_the_runtime_that_users_may_have():
+def test_grpcio_tools_is_pinned_to_the_minimum_grpcio_version():
     (pinned,) = re.findall(r"grpcio-tools==([\d.]+)", setup_cfg()["options.extras_require"]["dev"])
 
     assert floor("grpcio") == pinned
@@ -229,11 +229,11 @@ def floor(package: str) -> str:
     return version
 
 
-# What must not be in any file
+# Text that must not appear in any file
 
 
 @pytest.mark.parametrize(("what", "pattern"), FORBIDDEN.items(), ids=FORBIDDEN)
-def test_no_file_names(what, pattern):
+def test_no_file_contains_forbidden_text(what, pattern):
     search = re.compile(pattern)
     found = []
     for path in project_files():
@@ -254,7 +254,7 @@ def test_no_file_names(what, pattern):
         "files.python" + "hosted.org",
     ],
 )
-def test_a_forbidden_name_would_be_found(line):
+def test_forbidden_text_is_detected(line):
     assert any(re.search(pattern, line) for pattern in FORBIDDEN.values())
 
 
@@ -262,12 +262,12 @@ def test_a_forbidden_name_would_be_found(line):
     "line",
     ["the framework/root/node split", "https://example.org/work/it", "$ORIGIN/home/", "a pypi package"],
 )
-def test_innocent_names_are_left_alone(line):
+def test_similar_harmless_text_is_not_flagged(line):
     assert not any(re.search(pattern, line) for pattern in FORBIDDEN.values())
 
 
 def project_files() -> Iterator[Path]:
-    """The files under version control; all but the made ones where git cannot say."""
+    """Yield the files tracked by git or, without git, all files except build artifacts."""
     listed = None
     if (PROJECT / ".git").exists() and shutil.which("git"):
         listed = subprocess.run(

@@ -1,4 +1,4 @@
-"""``import pyraft`` costs next to nothing, and everything is there all the same."""
+"""Check that ``import pyraft`` is lazy and still exposes every public name."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def test_importing_pyraft_imports_nothing_else():
     assert run_python(probe).split() == ["pyraft"]
 
 
-def test_a_server_and_its_state_machine_come_without_what_takes_long():
+def test_importing_raft_and_fsm_loads_no_slow_modules():
     probe = f"import sys; from pyraft import FSM, Config, Raft; print(*{SLOW} & {{*sys.modules}})"
 
     assert run_python(probe).split() == []
 
 
-def test_every_name_is_the_one_that_type_checkers_see():
-    """They read the imports, and Python reads a table."""
+def test_lazy_exports_match_the_type_checking_imports():
+    """Type checkers read the import statements, while the runtime uses a lookup table."""
     seen = {}
     for node in ast.walk(ast.parse(Path(pyraft.__file__).read_text())):
         if isinstance(node, ast.ImportFrom) and node.level:
@@ -39,7 +39,7 @@ def test_every_name_is_the_one_that_type_checkers_see():
     assert len(set(pyraft.__all__)) == len(pyraft.__all__)
 
 
-def test_people_find_every_name():
+def test_star_import_dir_and_pydoc_show_the_public_names():
     everything = {}
     exec("from pyraft import *", everything)
 
@@ -48,13 +48,13 @@ def test_people_find_every_name():
     assert "class Raft(" in pydoc.plain(pydoc.render_doc(pyraft))
 
 
-def test_modules_need_no_import_of_their_own():
+def test_submodules_are_available_without_explicit_import():
     program = "import pyraft; print(pyraft.metrics.METRICS[0].name, pyraft.transport.InmemNetwork.__name__)"
 
     assert run_python(program).split()[1] == "InmemNetwork"
 
 
-def test_a_slip_in_a_name_is_an_error():
+def test_misspelled_name_raises():
     with pytest.raises(AttributeError, match="'pyraft' has no attribute 'Rafd'"):
         pyraft.Rafd  # noqa: B018
     with pytest.raises(ImportError, match="cannot import name 'Rafd'"):

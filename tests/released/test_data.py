@@ -1,4 +1,4 @@
-"""What a released state wrote opens whole, and can be written on.  make_data.py made the archives."""
+"""Data written by a release opens intact and accepts new writes. make_data.py created the archives."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ GO = Path(__file__).parents[1] / "unit" / "snapshots" / "golden"
 
 @pytest.fixture(params=ARCHIVES, ids=[path.name.partition(".")[0] for path in ARCHIVES])
 def released(request, tmp_path):
-    """A folder with the directory of each member, and what they hold."""
+    """Unpack the archive and return the parent of the data directories and their expected contents."""
     with tarfile.open(request.param) as tar:
-        # Python 3.11 has filters from 3.11.4 on.
+        # Extraction filters were added in Python 3.11.4.
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(tmp_path)  # noqa: S202  (our own)
     return tmp_path, json.loads((tmp_path / "released.json").read_text())
 
 
-def test_there_is_data_of_the_first_released_state():
+def test_archive_of_the_first_release_exists():
     assert "2e38a56.tar.xz" in [path.name for path in ARCHIVES]
 
 
 @pytest.mark.parametrize("id", IDS)
-def test_every_entry_is_in_the_log_as_it_was(released, id):
+def test_every_log_entry_is_read_back_unchanged(released, id):
     folder, expected = released
     store = LMDBStore(folder / id, server_id=id)
     try:
@@ -53,7 +53,7 @@ def test_every_entry_is_in_the_log_as_it_was(released, id):
     assert fields == expected["entries"][id]
 
 
-def test_the_cluster_has_every_command_and_writes_on(released):
+def test_cluster_has_every_command_and_accepts_new_writes(released):
     folder, expected = released
 
     first = cluster_holds(folder, expected["commands"], then=b"written by this state")
@@ -62,7 +62,7 @@ def test_the_cluster_has_every_command_and_writes_on(released):
 
 @pytest.mark.parametrize("id", IDS)
 def test_each_directory_alone_has_every_command(released, id):
-    """What is committed is applied before there is a leader, so none of it can come from another member."""
+    """Committed entries are applied before any election, so they cannot come from another member."""
     folder, expected = released
     ledger = Ledger()
 
@@ -72,12 +72,12 @@ def test_each_directory_alone_has_every_command(released, id):
 
         assert (
             count >= len(expected["commands"]) - 1
-        )  # of the last one it may not have heard that it is committed
+        )  # the member may not know that the last command is committed
         assert ledger.commands == expected["commands"][:count]
 
 
 def cluster_holds(folder, commands, then):
-    """Open all members, compare, write ``then`` and take a snapshot; the commands that there are now."""
+    """Open all members, write ``then``, verify the state, take a snapshot, and return all commands."""
     network, ledgers = InmemNetwork(), {id: Ledger() for id in IDS}
     with ExitStack() as open_servers:
         rafts = {id: open_servers.enter_context(opened(folder, id, ledgers[id], network)) for id in IDS}
@@ -97,7 +97,7 @@ def opened(folder, id, ledger, network):
 
 
 def write(rafts, command):
-    """Apply ``command`` on whoever leads; its index."""
+    """Apply ``command`` on the current leader and return its index."""
     while True:
         leader = rafts["n1"].wait_for_leader(30).id
         try:
@@ -123,16 +123,22 @@ def write(rafts, command):
             Ballot(7, "n2", None, 1.5),
         ),
     ],
-    ids=["version 1", "version 1 without a vote", "version 1 of a newborn", "version 2", "version 3"],
+    ids=[
+        "version 1",
+        "version 1 without a vote",
+        "version 1 with a catch-up target",
+        "version 2",
+        "version 3",
+    ],
 )
-def test_a_promise_that_was_written_still_binds(record, ballot):
+def test_every_hard_state_format_version_is_readable(record, ballot):
     store = InmemStore()
     store.set(b"Ballot", bytes.fromhex(record))
 
     assert load_ballot(store) == ballot
 
 
-def test_a_server_begins_with_a_snapshot_that_go_wrote(tmp_path):
+def test_server_starts_from_a_snapshot_written_by_hashicorp_raft(tmp_path):
     shutil.copytree(GO / "snapshots" / "3-10-1795264759220", tmp_path / "snapshots" / "3-10-1795264759220")
     store, restored = InmemStore(), []
     store.set(b"Ballot", bytes.fromhex(BALLOT_OF_TERM_9))

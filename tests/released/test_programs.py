@@ -1,4 +1,4 @@
-"""Programs written for the released state still run.  They are never changed: a user's would not be, either."""
+"""Programs written against the release still run. Like users' programs, they are never edited."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_the_program_runs(program, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_simulators_command_line_takes_what_it_took(tmp_path):
+def test_simulator_cli_accepts_the_released_flags(tmp_path):
     what = "--servers 3 --seconds 1 --clients 1 --rate 5 --faults partition --config pre_vote=true --policy random"
     what += " --preempt-lines 0 --fsm pyraft.testing.sim_kv:KvFsm"
     seeds = "--seeds 3:4 --jobs 1 --budget 60 --at-least 1 --check-determinism 1 --fail-fast --hang-after 60"
@@ -45,7 +45,7 @@ def run(folder, *command):
 
 
 def test_the_programs_use_every_released_name():
-    """In the text of one that imports its module."""
+    """A name counts as used if it appears in a program that imports its module."""
     unused = []
     for module, names in RELEASED.items():
         texts = [path.read_text() for path in PROGRAMS]

@@ -1,4 +1,4 @@
-"""A running cluster of a released state becomes one of today's, server by server, while its clients write."""
+"""Rolling upgrades from a release to the current code, one server at a time, while clients write."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PROJECT = Path(__file__).parents[2]
 
 
 def code_of(commit, folder):
-    """The library as it was."""
+    """Extract the package at ``commit`` into ``folder`` and return the folder."""
     command = ["git", "-C", str(PROJECT), "archive", commit, "pyraft"]
     try:
         found = subprocess.run(command, capture_output=True, timeout=PATIENCE)
@@ -37,8 +37,8 @@ def code_of(commit, folder):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_servers_of_a_program_are_replaced_one_by_one(tmp_path):
-    """Old and new ones send each other entries, votes and snapshots, in both directions."""
+def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
+    """Old and new servers exchange entries, votes and snapshots in both directions."""
     old, members = code_of("2e38a56", tmp_path / "old"), dict(zip(IDS, free_addresses(len(IDS)), strict=True))
     servers = {id: Server(id, tmp_path / id, members, code=old) for id in IDS}
     try:
@@ -49,7 +49,7 @@ def test_servers_of_a_program_are_replaced_one_by_one(tmp_path):
             left = {other: server for other, server in servers.items() if other != id}
             write(left, range(10 * number, 10 * number + 9))
             for server in left.values():
-                server.ask("snapshot")  # what comes back has to get one
+                server.ask("snapshot")  # forces a snapshot transfer to the restarted server
             servers[id] = Server(id, tmp_path / id, members, code=PROJECT)
             count += 9
             assert servers[id].ask("wait", count) == count
@@ -63,8 +63,8 @@ def test_servers_of_a_program_are_replaced_one_by_one(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_members_of_a_store_are_replaced_one_by_one(tmp_path):
-    """Each command of a client counts once, whoever leads and whatever that one runs."""
+def test_rolling_upgrade_of_key_value_store_members(tmp_path):
+    """Each client command is applied exactly once, whichever version the leader runs."""
     old, ports = code_of("589908f", tmp_path / "old"), free_ports(6)
     members = dict(zip(IDS, ports[:3], strict=True))
     servers = [Process(tmp_path, id, port, members, old) for id, port in zip(IDS, ports[3:], strict=True)]
@@ -87,7 +87,7 @@ def test_members_of_a_store_are_replaced_one_by_one(tmp_path):
             server.process.wait(PATIENCE)
             server.code = PROJECT
             server.start()
-            eventually(lambda server=server: is_ready(server), "it has everything")
+            eventually(lambda server=server: is_ready(server), "the restarted server is ready")
     finally:
         is_over.set()
         writer.join(2 * PATIENCE)
@@ -97,12 +97,12 @@ def test_members_of_a_store_are_replaced_one_by_one(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_watch_goes_on_through_an_upgrade_and_its_cursor_counts_at_both(tmp_path):
+def test_watch_survives_an_upgrade_and_both_versions_accept_its_cursor(tmp_path):
     peer, port = free_ports(2)
     server = Process(tmp_path, "n1", port, {"n1": peer}, code_of("589908f", tmp_path / "old"))
     server.start()
     try:
-        eventually(lambda: is_ready(server), "the old one is there")
+        eventually(lambda: is_ready(server), "the old server is ready")
         with Client([server.clients], timeout=PATIENCE) as client, client.watch() as watch:
             client.put("a", b"1").result()
             keys = set()
@@ -115,7 +115,7 @@ def test_a_watch_goes_on_through_an_upgrade_and_its_cursor_counts_at_both(tmp_pa
             server.process.wait(PATIENCE)
             server.code = PROJECT
             server.start()
-            eventually(lambda: is_ready(server), "the new one is there")
+            eventually(lambda: is_ready(server), "the new server is ready")
             client.put("b", b"1").result()
             changes = next(watch)
             assert (changes.is_whole, [*changes.puts]) == (False, ["b"])

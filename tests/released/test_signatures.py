@@ -1,6 +1,7 @@
-"""What was released can still be named and called in the same way.
+"""Every released name can still be imported and called as before.
 
-Later states may add names, optional arguments and fields.  They may not take away, rename, reorder or ask for more.
+Later versions may add names, optional arguments and fields. They must not remove, rename or reorder any, or
+add required arguments.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ RELEASES = {commit: json.loads((Path(__file__).parent / file).read_text()) for c
 
 @pytest.mark.parametrize("commit", RELEASES)
 def test_every_released_name_can_be_used_as_before(commit):
-    # Python cannot tell which arguments a compiled class takes.
+    # The signature of a compiled class cannot be inspected.
     unknown = ["pyraft.Log cannot be called any more"] if is_compiled() else []
 
-    assert objections(RELEASES[commit], offered(RELEASES[commit])) == unknown
+    assert breaking_changes(RELEASES[commit], offered(RELEASES[commit])) == unknown
 
 
 def test_the_documented_methods_of_the_simulators_scheduler_exist():
@@ -44,45 +45,45 @@ def renamed(kind):
         kind.__name__ = name
 
 
-def objections_to(section, name):
+def breaking_changes_to(section, name):
     released = {section: {name: RELEASES["3a9a34c"][section][name]}}
-    return objections(released, offered(released))
+    return breaking_changes(released, offered(released))
 
 
-def test_a_removed_function_is_found_and_an_alias_passes(monkeypatch):
+def test_removed_function_is_reported_and_alias_is_accepted(monkeypatch):
     take = commands.take
     monkeypatch.delattr(commands, "take")
     monkeypatch.delattr(commands, "__all__", raising=False)
-    assert objections_to("pyraft.store.commands", "take") == ["pyraft.store.commands.take is gone"]
+    assert breaking_changes_to("pyraft.store.commands", "take") == ["pyraft.store.commands.take is gone"]
 
     monkeypatch.setattr(commands, "take", take, raising=False)
-    assert objections_to("pyraft.store.commands", "take") == []
+    assert breaking_changes_to("pyraft.store.commands", "take") == []
 
 
 def test_a_base_class_may_be_renamed_if_its_old_name_stays():
     with renamed(RaftError):
-        assert objections_to("pyraft", "NotLeaderError") == []
+        assert breaking_changes_to("pyraft", "NotLeaderError") == []
 
 
-def test_a_moved_module_is_found():
+def test_moved_module_is_reported():
     released = {"pyraft.moved": {"x": {"kind": "value", "type": "int"}}}
 
-    assert objections(released, offered(released)) == ["pyraft.moved.x is gone"]
+    assert breaking_changes(released, offered(released)) == ["pyraft.moved.x is gone"]
 
 
 def test_a_returned_class_may_be_renamed_but_its_fields_may_not(monkeypatch):
     path = "pyraft.store:Lending.holders"
     (kind,) = classes_at(path)
     with renamed(kind):
-        assert objections_to(RETURNED, path) == []
+        assert breaking_changes_to(RETURNED, path) == []
 
     monkeypatch.delattr(kind, "note")
     monkeypatch.delitem(kind.__annotations__, "note")
-    assert objections_to(RETURNED, path) == [f"{RETURNED} {path}.note is gone"]
+    assert breaking_changes_to(RETURNED, path) == [f"{RETURNED} {path}.note is gone"]
 
 
-def objections(released, offered):
-    """What a program written for ``released`` would miss in ``offered``."""
+def breaking_changes(released, offered):
+    """Return the changes in ``offered`` that would break a program written against ``released``."""
     found = []
     for module, names in released.items():
         for name, before in names.items():
@@ -91,7 +92,7 @@ def objections(released, offered):
             if now is None:
                 found.append(f"{place} is gone")
             elif isinstance(before, list):
-                found += [f"{place} does not know {flag}" for flag in before if flag not in now]
+                found += [f"{place} no longer accepts {flag}" for flag in before if flag not in now]
             else:
                 found += [f"{place}{what}" for what in changes(before, now)]
     return found
@@ -105,9 +106,9 @@ def changes(before, now):
     found = call_changes(before["parameters"], now["parameters"])
     if before["kind"] == "function":
         return found
-    found += [f" is no {base} any more" for base in before["is a"] if base not in now["is a"]]
+    found += [f"  is no longer a {base}" for base in before["is a"] if base not in now["is a"]]
     found += [
-        f".{method} has to be written by subclasses now: give it a body that does without"
+        f".{method} is now abstract: give it a default implementation"
         for method in now["abstract"]
         if method not in before["abstract"]
     ]
@@ -120,7 +121,7 @@ def changes(before, now):
 
 
 def call_changes(before, now):
-    """Which calls that fitted ``before`` do not fit ``now``.  As signatures.parameters() writes them."""
+    """Return the incompatibilities between two parameter lists in the format of ``signatures.parameters()``."""
     if before is None:
         return []
     if now is None:
@@ -142,12 +143,12 @@ def call_changes(before, now):
     known = {word.rstrip("=") for word in before}
     for word in [*places, *names]:
         if not word.endswith("=") and (word in could_be_missing or word not in known):
-            found.append(f"({word}) has to be given now: give it a default")
+            found.append(f"({word}) is now required: give it a default")
     return found
 
 
 def split(words):
-    """Those that go by place, and those that go by name only."""
+    """Split a parameter list into positional and keyword-only parameters."""
     star = next((number for number, word in enumerate(words) if word.startswith("*")), len(words))
     return words[:star], [word for word in words[star:] if not word.startswith("*")]
 
@@ -163,20 +164,20 @@ def split(words):
         (["b=", "a=", "*", "c="], "(a) is not argument number 1"),
         (["a", "renamed=", "*", "c="], "(b) is not argument number 2"),
         (["a", "b=", "*"], "(c) is gone"),
-        (["a", "b=", "*", "c"], "(c) has to be given"),
-        (["a", "b=", "*", "c=", "d"], "(d) has to be given"),
-        (["a", "b", "*", "c="], "(b) has to be given"),
+        (["a", "b=", "*", "c"], "(c) is now required"),
+        (["a", "b=", "*", "c=", "d"], "(d) is now required"),
+        (["a", "b", "*", "c="], "(b) is now required"),
         (None, "cannot be called"),
     ],
 )
-def test_a_call_that_does_not_fit_any_more_is_found(now, objection):
+def test_incompatible_signature_change_is_reported(now, objection):
     found = call_changes(["a", "b=", "*", "c="], now)
 
     assert (objection is None) == (found == [])
     assert objection is None or any(objection in what for what in found)
 
 
-def test_what_a_class_or_a_command_has_lost_is_found():
+def test_removed_class_members_and_cli_flags_are_reported():
     before = {
         "kind": "class",
         "is a": ["RaftError"],
@@ -193,17 +194,17 @@ def test_what_a_class_or_a_command_has_lost_is_found():
         "attributes": [],
     }
 
-    found = objections(
+    found = breaking_changes(
         {"pyraft": {"A": before, "B": before}, "python -m pyraft.testing": {"run": ["--seeds", "--jobs"]}},
         {"pyraft": {"A": now}, "python -m pyraft.testing": {"run": ["--jobs"]}},
     )
 
     assert found == [
-        "pyraft.A is no RaftError any more",
-        "pyraft.A.more has to be written by subclasses now: give it a body that does without",
+        "pyraft.A is no longer a RaftError",
+        "pyraft.A.more is now abstract: give it a default implementation",
         "pyraft.A.id is gone",
         "pyraft.A.term is gone",
         "pyraft.A.call(peer) is not argument number 1 any more",
         "pyraft.B is gone",
-        "python -m pyraft.testing run does not know --seeds",
+        "python -m pyraft.testing run no longer accepts --seeds",
     ]

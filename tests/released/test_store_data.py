@@ -39,7 +39,7 @@ def opened(directory, address):
         yield raft, sessions, store
 
 
-def test_the_directory_has_the_whole_state_also_after_a_new_snapshot(released, tmp_path):
+def test_directory_has_the_full_state_before_and_after_a_new_snapshot(released, tmp_path):
     assert all(released["directory"].values())
 
     with opened(tmp_path / "n1", released["address"]) as (raft, sessions, store):
@@ -74,7 +74,7 @@ def test_closing_a_released_session_frees_its_lock_and_deletes_its_keys(released
         ]
 
 
-def test_the_backup_has_the_whole_state(released, tmp_path):
+def test_backup_has_the_full_state(released, tmp_path):
     store = Store()
     sessions = Sessions(store)
 

@@ -1,4 +1,4 @@
-"""A real browser without a window, driven by Chromium's own protocol over two pipes."""
+"""Headless Chromium, controlled through the DevTools protocol over a pair of pipes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable"
 
 _OPTIONS = (
     "--headless=new",
-    "--no-sandbox",  # tests may run as root, and it opens nothing but our own pages
+    "--no-sandbox",  # tests may run as root, and the browser opens only the project's pages
     "--disable-gpu",
     "--disable-dev-shm-usage",
     "--disable-background-networking",
@@ -34,12 +34,12 @@ os.execv(sys.argv[3], sys.argv[3:])
 
 
 def find_browser():
-    """Where Chromium is; None if there is none."""
+    """Return the path of a Chromium executable, or None if none is installed."""
     return next(filter(None, map(shutil.which, NAMES)), None)
 
 
 class Browser:
-    """One window with one page."""
+    """A headless browser with a single page."""
 
     def __init__(self, home):
         commands, ours = os.pipe()
@@ -81,7 +81,7 @@ class Browser:
     def _read(self):
         text = bytearray()
         while (byte := self._in.read(1)) != b"\0":
-            assert byte, "the browser has ended"
+            assert byte, "the browser has exited"
             text += byte
         return json.loads(text)
 
@@ -89,17 +89,17 @@ class Browser:
         self._do("Page.navigate", url=address)
 
     def look(self, program):
-        """What a JavaScript expression is now."""
+        """Evaluate a JavaScript expression and return its value."""
         found = self._do("Runtime.evaluate", expression=program, returnByValue=True, awaitPromise=True)
         assert "exceptionDetails" not in found, found
         return found["result"].get("value")
 
     def text(self):
-        """All that can be read."""
+        """Return the visible text of the page."""
         return self.look("document.body?.innerText ?? ''")
 
     def wait_for(self, text):
-        eventually(lambda: text in self.text(), f"the page says {text!r}")
+        eventually(lambda: text in self.text(), f"the page shows {text!r}")
 
     def set_width(self, width, is_dark=False, height=900):
         self._do(

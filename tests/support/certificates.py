@@ -9,7 +9,7 @@ from pyraft.transport import Tls
 
 
 def make_tls(home: Path, name: str, days: int = 2) -> Tls:
-    """A certificate for 127.0.0.1 and localhost, of a new authority; skips the test where that is impossible."""
+    """Create a CA and a certificate for 127.0.0.1 and localhost. Skip the test if openssl is missing."""
     ec = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
     ca = ["-keyout", f"{home}/ca.key", "-out", f"{home}/ca.pem", "-subj", f"/CN={name}"]
     _openssl("req", "-x509", *ec, *ca, "-days", str(days))
@@ -20,7 +20,7 @@ def make_tls(home: Path, name: str, days: int = 2) -> Tls:
 
 
 def sign(home: Path, file: str, days: int) -> None:
-    """One more certificate for the key in ``home``; with days=-1 one that has ended."""
+    """Issue another certificate for the key in ``home``. Pass ``days=-1`` for an expired one."""
     signing = ["-CA", f"{home}/ca.pem", "-CAkey", f"{home}/ca.key", "-CAcreateserial"]
     _openssl(
         *["x509", "-req", "-in", f"{home}/csr", *signing, "-days", str(days)],

@@ -1,6 +1,6 @@
-"""Whole clusters for the tests of this folder: servers that can be cut off, wiped, stopped and restarted.
+"""In-process test clusters whose servers can be partitioned, wiped, stopped and restarted.
 
-Everything waits on conditions; nothing sleeps to let things settle.
+All helpers wait for conditions instead of sleeping for a fixed time.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ from pyraft.snapshots import DiscardSnapshotStore, SnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport, Transport
 
 PATIENCE = 40.0
-"""Seconds after which something that should happen counts as not happening.  Nearly never used up."""
+"""Seconds to wait for an expected condition before the test fails."""
 
 
 def config(timeout: float = 0.3, **changes: object) -> Config:
-    """Settings for tests; ``timeout`` is how soon an election begins.
+    """Return a test configuration with ``timeout`` as the heartbeat, election and lease timeout.
 
-    0.3 lets a leader stay leader on a busy machine of two cores; less is for single servers.
+    The default keeps a leader stable on a busy two-core machine. Use less only for single servers.
     """
     values: dict[str, object] = {
         "heartbeat_timeout": timeout,
@@ -60,11 +60,11 @@ def config(timeout: float = 0.3, **changes: object) -> Config:
 
 
 ALONE = 0.05
-"""A timeout for clusters of one server, which need no heartbeats."""
+"""The timeout for single-server clusters, which need no heartbeats."""
 
 
 class Recorder(FSM):
-    """Remembers the commands in the order in which they were applied."""
+    """An FSM that records commands in the order in which they were applied."""
 
     def __init__(self) -> None:
         self.applied: list[bytes] = []
@@ -82,7 +82,7 @@ class Recorder(FSM):
 
 
 class Gated(Recorder):
-    """An FSM that stays in apply() until the gate is opened; ``inside`` says that it got there."""
+    """An FSM whose ``apply()`` sets ``inside`` and then blocks until ``gate`` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -96,7 +96,7 @@ class Gated(Recorder):
 
 
 def eventually(holds: Callable[[], object], what: str, timeout: float = PATIENCE) -> object:
-    """Wait until ``holds()`` is true and return what it returned; AssertionError naming ``what``."""
+    """Poll until ``holds()`` is true and return its result. On timeout, fail with ``what`` and all stacks."""
     deadline = time.monotonic() + timeout
     while True:
         found = holds()
@@ -116,7 +116,7 @@ def _stacks() -> str:
 
 
 def pyraft_threads() -> set[threading.Thread]:
-    """Those of servers; the simulator keeps its workers for the next simulation."""
+    """Return the running server threads, excluding simulator workers, which are reused across simulations."""
     return {
         thread
         for thread in threading.enumerate()
@@ -126,24 +126,24 @@ def pyraft_threads() -> set[threading.Thread]:
 
 @contextmanager
 def leaves_no_thread():
-    """What is in the block ends every thread that it starts.
+    """Assert that every thread started in the block has exited.
 
-    gRPC's own threads end a moment after its objects; pyraft's must be gone at once, but for
-    the instant in which a thread that was joined is still listed.
+    pyraft's threads must be gone when the block exits. Other threads get some time, because gRPC's exit
+    shortly after their objects are closed.
     """
     before = set(threading.enumerate())
     yield
     left = pyraft_threads() - before
     assert not left, f"threads left behind: {sorted(thread.name for thread in left)}\n{_stacks()}"
-    eventually(lambda: not set(threading.enumerate()) - before, "the threads of libraries have ended")
+    eventually(lambda: not set(threading.enumerate()) - before, "third-party threads have exited")
 
 
 class Eager:
-    """Random numbers for a server that stands for its first election soon, to save the tests' time."""
+    """A random source that shortens a server's first election timeout to speed up tests."""
 
     def __init__(self, rng: random.Random, timeout: float) -> None:
         self._rng = rng
-        self._first = min(0.05 / timeout - 1, 0.0)  # patience is timeout * (1 + this)
+        self._first = min(0.05 / timeout - 1, 0.0)  # the timeout is multiplied by (1 + this)
 
     def random(self) -> float:
         first, self._first = self._first, 0.0
@@ -152,17 +152,17 @@ class Eager:
 
 @dataclass
 class Member:
-    """One server of a cluster: while it runs, and what is kept while it does not."""
+    """A cluster member: its running server, if any, and the state that survives a restart."""
 
     id: str
     address: str
     raft: Raft | None = None
     fsm: FSM | None = None
     store: InmemStore | None = None
-    """Only for servers that are made of parts; ``Raft.open`` makes its own."""
+    """The store of a server built from components. ``Raft.open`` creates its own."""
     snapshots: SnapshotStore | None = None
     joins: bool = False
-    """It is added to a running cluster, and not bootstrapped."""
+    """Whether the server joins a running cluster instead of being bootstrapped."""
 
     @property
     def runs(self) -> bool:
@@ -170,14 +170,14 @@ class Member:
 
 
 OVER_TCP = os.environ.get("CLUSTERS_OVER") == "tcp"
-"""Whether clusters that do not say which network they are on are on TCP (make test-tcp)."""
+"""Whether clusters use TCP by default (``make test-tcp``)."""
 
 
 class Cluster:
-    """Servers on one InmemNetwork, on gRPC or on TCP, with stores in memory or in directories.
+    """A cluster over an InmemNetwork, gRPC or TCP, with in-memory or on-disk stores.
 
-    Commands are numbered; a number is never sent again once its outcome is unknown, so
-    ``check_nothing_lost`` can insist on each acknowledged one being there exactly once.
+    Commands are numbered, and a command with an unknown outcome is never retried. ``check_nothing_lost`` can
+    therefore require each acknowledged command exactly once.
     """
 
     def __init__(
@@ -193,13 +193,13 @@ class Cluster:
         over_tcp: bool = False,
         arrives: bool = False,
     ) -> None:
-        """Start nothing.
+        """Create the cluster without starting any server.
 
         Args:
-            root: servers are opened by ``Raft.open(bootstrap=...)`` in directories below it.
-                None: they are made of parts, with stores in memory or from ``make_store``,
-                and bootstrapped on each.
-            arrives: without a root: do as ``Raft.open`` does with an empty directory.
+            root: The parent of the data directories for ``Raft.open(bootstrap=...)``. If None, each server is
+                built from components, with an in-memory store or one from ``make_store``, and bootstrapped.
+            arrives: Without ``root``, run discovery as ``Raft.open`` does on an empty directory, instead of
+                bootstrapping.
         """
         self._network = InmemNetwork()
         self.settings = config() if settings is None else settings
@@ -220,7 +220,7 @@ class Cluster:
     def _enrol(self, id: str, joins: bool = False) -> Member:
         address = f"{id}.test:1"
         if self._connect is not None:
-            # Any free port; the transport keeps it until its server is started.
+            # Bind any free port. The transport holds it until the server starts.
             self._transports[id] = self._connect("127.0.0.1:0")
             address = self._transports[id].local_address
         self.members[id] = Member(id, address, joins=joins)
@@ -242,19 +242,19 @@ class Cluster:
 
     @property
     def network(self) -> InmemNetwork:
-        """The one in memory, whose wires can be cut; real ones are cut in the interop tests and in the demo."""
+        """The in-memory network, for injecting faults. Skips the test if the cluster uses real sockets."""
         if self._connect is not None:
-            pytest.skip("it cuts the wires of the network in memory, and this run is over TCP")
+            pytest.skip("needs fault injection on the in-memory network, but this run uses TCP")
         return self._network
 
     def directory(self, id: str) -> Path:
         assert self._root is not None
         return self._root / id
 
-    # -- coming and going ----------------------------------------------------------------------
+    # Starting and stopping servers
 
     def start(self, *ids: str) -> Cluster:
-        """Start the servers ``ids``, or all that do not run."""
+        """Start the servers ``ids``, or all servers that are not running."""
         first_of_all = not any(member.runs for member in self.members.values())
         starting = ids or [member.id for member in self.members.values() if not member.runs]
         for id in starting:
@@ -263,13 +263,13 @@ class Cluster:
         return self
 
     def join(self, id: str) -> Member:
-        """Start one more server, which knows no cluster yet."""
+        """Start an additional server without a configuration."""
         member = self._enrol(id, joins=True)
         self._start(member, is_eager=False)
         return member
 
     def transport(self, id: str) -> Transport:
-        """A transport at the address of ``id``."""
+        """Return a transport bound to the address of ``id``."""
         member = self.members[id]
         if id in self._transports:
             return self._transports.pop(id)
@@ -318,24 +318,24 @@ class Cluster:
         return Raft(settings, member.fsm, store, store, snapshots, transport)
 
     def stop(self, *ids: str) -> None:
-        """Shut the servers ``ids`` down."""
+        """Shut down the servers ``ids``."""
         futures = [self.members[id].raft.shutdown() for id in ids]
         for future in futures:
             future.result(timeout=PATIENCE)
 
     def wipe(self, id: str) -> None:
-        """Lose the directory of a stopped server."""
+        """Delete the data directory of a stopped server."""
         shutil.rmtree(self.directory(id))
 
     def close_store(self, id: str) -> None:
-        """Forget the store of a stopped server, so that the next start opens it anew."""
+        """Close the store of a stopped server, so that the next start reopens it."""
         member = self.members[id]
         if member.store is not None:
             member.store.close()
             member.store = None
 
     def shutdown(self) -> None:
-        """End every server, whatever state it is in."""
+        """Shut down every server, regardless of its state."""
         for member in self.members.values():
             if isinstance(member.fsm, Gated):
                 member.fsm.gate.set()
@@ -347,10 +347,10 @@ class Cluster:
         for id in self.members:
             self.close_store(id)
 
-    # -- who is what -----------------------------------------------------------------------------
+    # Roles and partitions
 
     def leader(self, among: Iterable[str] | None = None) -> Member:
-        """Wait for a leader (of the latest term that has one) and return it."""
+        """Wait for a leader and return it. If there are several, return the one with the highest term."""
         ids = list(self.members if among is None else among)
 
         def leading() -> Member | None:
@@ -369,15 +369,15 @@ class Cluster:
         return [member for member in self.members.values() if member is not of]
 
     def cut_off(self, *ids: str) -> None:
-        """Let the servers ``ids`` reach nobody at all."""
+        """Isolate each of the servers ``ids`` from all other servers."""
         self.network.partition(*([self.members[id].address] for id in ids))
 
     def cut_off_together(self, *ids: str) -> None:
-        """Let the servers ``ids`` reach each other and nobody else."""
+        """Partition the servers ``ids``, as a group, from the rest of the cluster."""
         self.network.partition([self.members[id].address for id in ids])
 
     def lose_entries(self) -> None:
-        """Lose every request that carries entries: leaders stay leaders, and commit nothing."""
+        """Drop every request that carries entries, so that leaders keep their role but commit nothing."""
         self.network.drop(when=lambda message: bool(getattr(message, "entries", ())))
 
     def describe(self) -> str:
@@ -386,28 +386,32 @@ class Cluster:
             for member in self.members.values()
         )
 
-    # -- writing and checking ----------------------------------------------------------------------
+    # Writing and checking
 
     def write(self, count: int = 1, among: Iterable[str] | None = None, size: int = 0) -> None:
-        """Have ``count`` commands of at least ``size`` bytes acknowledged, by whoever leads, one by one."""
+        """Write through the current leader until ``count`` commands of at least ``size`` bytes are
+        acknowledged.
+        """
         deadline = time.monotonic() + PATIENCE
         done = 0
         command = (b"command %d " % next(self._numbers)).ljust(size, b".")
         while done < count:
-            assert time.monotonic() < deadline, f"{count} writes were not taken: {self.describe()}"
+            assert time.monotonic() < deadline, (
+                f"{count} writes were not acknowledged in time: {self.describe()}"
+            )
             try:
                 self.leader(among).raft.apply(command, timeout=PATIENCE).result(timeout=PATIENCE)
             except NotAppliedError:
                 continue
             except (OutcomeUnknownError, RaftShutdownError):
-                pass  # it may be applied later: its number is spent
+                pass  # the command may still be applied, so do not reuse its number
             else:
                 self.acknowledged.append(command)
                 done += 1
             command = (b"command %d " % next(self._numbers)).ljust(size, b".")
 
     def change(self, ask: Callable[[Raft], RaftFuture[object]]) -> None:
-        """Have the leader make the change ``ask(raft)``, again if leadership moves meanwhile."""
+        """Run the membership change ``ask(raft)`` on the leader, retrying if the leader changes."""
         deadline = time.monotonic() + PATIENCE
         may_be_made = False
         while True:
@@ -420,17 +424,17 @@ class Cluster:
             except ConfigError:
                 if not may_be_made:
                     raise
-                return  # it was made, so it cannot be made again
+                return  # an earlier attempt succeeded
 
     def push(self, member: Member, until: Callable[[], object], size: int = 20_000) -> list[ApplyFuture]:
-        """Send ``member`` large commands until something is true; return the futures, all done.
+        """Send large commands to ``member`` until ``until()`` is true, and return their completed futures.
 
-        Those that it acknowledges are noted as ``write`` does.
+        Successful commands are added to ``acknowledged``.
         """
         commands, futures = [], []
         deadline = time.monotonic() + PATIENCE
         while not until():
-            assert time.monotonic() < deadline, f"it never came to that: {self.describe()}"
+            assert time.monotonic() < deadline, f"timed out waiting for the condition: {self.describe()}"
             commands.append((b"command %d " % next(self._numbers)).ljust(size, b"."))
             futures.append(member.raft.apply(commands[-1], timeout=0.1))
             if len(futures) % 4 == 0:
@@ -442,8 +446,8 @@ class Cluster:
         return futures
 
     def check_nothing_lost(self, *ids: str) -> None:
-        """Every acknowledged command is on every server (or ``ids``), once, in the same order."""
-        # A write through the present leader puts a bound on what is still on its way.
+        """Assert that all servers (or ``ids``) applied each acknowledged command once, in the same order."""
+        # Write through the current leader first, which settles every earlier command still in flight.
         self.write(among=ids or None)
         members = [self.members[id] for id in ids or self.members]
         for member in members:
@@ -454,7 +458,7 @@ class Cluster:
         longest = max((member.fsm.applied for member in members), key=len)
         for member in members:
             mine = list(member.fsm.applied)
-            assert mine == longest[: len(mine)], f"{member.id} applied another order"
+            assert mine == longest[: len(mine)], f"{member.id} applied commands in a different order"
             assert len(set(mine)) == len(mine), f"{member.id} applied a command twice"
         known = set(self.acknowledged)
         assert [command for command in longest if command in known] == self.acknowledged
@@ -473,7 +477,7 @@ def _tcp_transport(bind: str) -> Transport:
 
 
 def alone(fsm: FSM | None = None, **changes: object) -> Raft:
-    """A started server that is a cluster by itself, in memory, and leads."""
+    """Start an in-memory single-server cluster and return the server once it is the leader."""
     changes.setdefault("timeout", ALONE)
     cluster = Cluster(["n1"], settings=config(**changes), fsm=lambda: fsm or Recorder())
     raft = cluster.start().members["n1"].raft

@@ -1,4 +1,4 @@
-"""For tests that reach into the core: which of them cannot run where it is compiled."""
+"""A skip marker for tests that patch the core and therefore cannot run against the compiled build."""
 
 import pytest
 
@@ -6,5 +6,5 @@ from pyraft.runtime.compiled import is_compiled
 
 replaces_a_part = pytest.mark.skipif(
     is_compiled(),
-    reason="it replaces a method or a constant of the core, and compiled code does not look for one",
+    reason="patches a method or constant of the core, which has no effect on compiled code",
 )

@@ -1,4 +1,4 @@
-"""Clusters that clients reach with HTTP, in this process."""
+"""In-process clusters that serve the HTTP API."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.ports import free_ports
 
 @contextmanager
 def running(root, size=3, each=lambda id: {}, **options):
-    """Servers n1, n2, ..., all of them started; ``each`` has what only one of them gets."""
+    """Run the servers n1, n2, ... and yield them. ``each(id)`` returns extra options for a single server."""
     members = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(size), 1)}
     with ExitStack() as stack:
         yield [
@@ -49,7 +49,7 @@ class Answer:
 
 
 def ask(server, method, path, body=None, **headers):
-    """One request on a connection of its own."""
+    """Send one request on a new connection and return the response."""
     host, port = server.clients.rsplit(":", 1)
     connection = HTTPConnection(host, int(port), timeout=PATIENCE)
     try:

@@ -1,4 +1,4 @@
-"""Lets another thread come in between any two lines of a function."""
+"""Race testing: run a second thread between any two lines of a function."""
 
 import sys
 import threading
@@ -7,11 +7,11 @@ from tests.support.nodes import PATIENCE
 
 
 def interrupted_at_each_line(function, make):
-    """Try every place at which another thread could come in between the lines of ``function``.
+    """Run ``function`` once per line, interrupting it at that line with another thread.
 
     Args:
-        make: called for each place; gives what to run, which calls ``function``, what another
-            thread does in between, and a check for afterwards.
+        make: Called before each run. Returns three callables: one that calls ``function``, one for the other
+            thread, and a check to run afterward.
     """
     place, reached = 0, True
     while reached:
@@ -43,7 +43,7 @@ def interrupted_at_each_line(function, make):
 
 
 class Intruder:
-    """Another thread that comes in when it is told to, or else after half a second: the run may wait for it."""
+    """A thread that runs when signaled, or after half a second in case the code under test waits for it."""
 
     def __init__(self, intrude):
         self._told = threading.Event()
@@ -58,11 +58,11 @@ class Intruder:
         intrude()
 
     def come_in(self):
-        """Return whether it was told in time, and so came in here."""
+        """Signal the thread to run, and return False if it had already started on its own."""
         with self._inside:
             in_time = not self._told.is_set()
             self._told.set()
-        self._thread.join(0.03)  # it may have to wait for us: then it goes on later
+        self._thread.join(0.03)  # it may block on the caller and then finishes later
         return in_time
 
     def has_left(self):

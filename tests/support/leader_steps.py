@@ -1,4 +1,4 @@
-"""A leader on its main thread, step by step: no other thread runs, and peers are what a test says."""
+"""A leader that tests drive step by step, with no other threads and with simulated peers."""
 
 from __future__ import annotations
 
@@ -18,55 +18,55 @@ from tests.support.nodes import S1_TO_S3, server
 
 
 class Steps:
-    """A leader ``s1`` whose peers hold what the test says, when it says so.
+    """A leader ``s1`` whose peers acknowledge entries only under the test's control.
 
     Attributes:
-        spawned: the names of the threads that it would have started, in order.
+        spawned: The names of the threads that the leader would have started, in order.
     """
 
     def __init__(self, configuration: Configuration = S1_TO_S3, *, is_new: bool = False) -> None:
-        """Elect it.  ``is_new``: nobody has its no-op yet."""
+        """Create the leader. With ``is_new``, its no-op has not been replicated yet."""
         self.node = server("1", term=1, configuration=configuration)
         self.leader = Leader(self.node)
         self._start_replicating = self.leader._peers.start
         self.leader._peers.start = self._meet
-        self.is_silent = False  # whether those that it meets from now on say nothing
+        self.is_silent = False  # whether peers added from now on stay silent
         self.spawned: list[str] = []
         self.node.spawn = self._spawn
         self.node.snapshots = None
         self.node.notifier.stop()
-        self.node.notifier.run()  # from now on futures are finished at once, on this thread
+        self.node.notifier.run()  # from now on, futures resolve immediately on this thread
         self.leader._begin()
         if not is_new:
             self.commit()
 
     def _spawn(self, name, run):
         self.spawned.append(name)
-        if name.startswith("look-"):  # at a member's new address: nobody speaks against it
+        if name.startswith("look-"):  # the probe of a member's new address finds no conflict
             changes = self.leader._changes
             changes.looked(AddressLookedAt(changes._looking, None))
 
     def _meet(self, server):
-        """Replicate to ``server``, which says at once that the first entry of all is the same there."""
+        """Start replicating to ``server``, which immediately reports a match at index 1 unless ``is_silent``."""
         self._start_replicating(server)
         if not self.is_silent:
             self.leader._peers.session_of(server.id).match_index = 1
 
     def hold(self, id, index=None):
-        """``id`` acknowledges the log, or all of it up to ``index``."""
+        """Make peer ``id`` acknowledge the log up to ``index`` (default: the last entry)."""
         index = self.node.state.log.last.index if index is None else index
         session = self.leader._peers.session_of(id)
         session.contact = self.node.runtime.now()
         self.leader._on_matched(PeerMatched(session, index))
 
     def commit(self):
-        """Every other voter acknowledges the log."""
+        """Make every other voter acknowledge the entire log."""
         for voter in self.node.state.configuration.voters:
             if voter.id != "s1":
                 self.hold(voter.id)
 
     def apply(self, *commands):
-        """What a program wrote; returns the futures."""
+        """Propose ``commands`` and return their futures."""
         futures = [ApplyFuture(self.node.runtime) for _ in commands]
         for command, future in zip(commands, futures, strict=True):
             self.node.proposals.put((LogType.COMMAND, command, b"", future))
@@ -82,7 +82,7 @@ class Steps:
         return future
 
     def _find_nobody(self):
-        """Nobody answers where members are to be looked for from now on."""
+        """Complete all pending probes of new member addresses with no response."""
         changes = self.leader._changes
         while changes._looking is not None:
             changes.looked(AddressLookedAt(changes._looking, None))
@@ -93,7 +93,7 @@ class Steps:
         return future
 
     def pass_time(self, seconds):
-        """Time in which everybody that it replicates to goes on answering heartbeats."""
+        """Advance the clock while all peers keep responding to heartbeats."""
         self.node.runtime.at += seconds
         for session in self.leader._leadership.sessions.values():
             session.contact = self.node.runtime.now()
@@ -101,13 +101,13 @@ class Steps:
         self._find_nobody()
 
     def serve(self, event):
-        """Let the leader's loop see ``event``, and end."""
+        """Run the leader's loop on ``event``, then stop the loop."""
         self.node.inbox.put(event)
         self.node.inbox.put(StopRequested())
         self.leader._serve()
 
     def error_of(self, future):
-        """What a future was told; it must be over."""
+        """Return the exception of ``future``, which must be done."""
         return future.exception(0)
 
     @property
@@ -116,7 +116,7 @@ class Steps:
 
     @property
     def last(self):
-        """Index of the last entry of its log."""
+        """The index of the last log entry."""
         return self.node.state.log.last.index
 
     @property
@@ -125,5 +125,5 @@ class Steps:
 
     @property
     def is_leaving(self):
-        """Whether it is about to be a leader no more."""
+        """Whether the leader is about to step down."""
         return self.leader._departure is not None

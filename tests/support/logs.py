@@ -1,4 +1,4 @@
-"""Logs drawn as the paper's figures draw them: one digit per entry, its term, from index 1."""
+"""Helpers for logs in the notation of the paper's figures: one digit per entry, giving its term."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pyraft.logstore import InmemStore
 
 
 def entries(drawn: str, first: int = 1) -> list[Log]:
-    """The entries of ``drawn``, from index ``first`` on; each command names its place."""
+    """Return the entries ``drawn``, starting at index ``first``. Each command contains its index and term."""
     return [
         Log(index, int(term), LogType.COMMAND, b"%d in term %s" % (index, term.encode()))
         for index, term in enumerate(drawn, first)
@@ -19,7 +19,7 @@ def entries(drawn: str, first: int = 1) -> list[Log]:
 
 
 def stored(drawn: str) -> InmemStore:
-    """A store that holds the log ``drawn``."""
+    """Return a store that holds the log ``drawn``."""
     store = InmemStore()
     if drawn:
         store.store_logs(entries(drawn))
@@ -27,17 +27,17 @@ def stored(drawn: str) -> InmemStore:
 
 
 def node_log(drawn: str) -> NodeLog:
-    """The log ``drawn`` as a server finds it when it starts: all of it in the store."""
+    """Return the log ``drawn`` as loaded at startup, with every entry in the store."""
     return NodeLog(stored(drawn))
 
 
 def terms(log: NodeLog) -> str:
-    """Draw ``log``."""
+    """Return ``log`` as a string with one term digit per entry."""
     return "".join(str(log.term_at(index)) for index in range(1, log.last.index + 1))
 
 
 def end_of(drawn: str) -> LogPosition:
-    """Where the log ``drawn`` ends."""
+    """Return the position of the last entry of the log ``drawn``."""
     return LogPosition(int(drawn[-1]), len(drawn)) if drawn else LogPosition(0, 0)
 
 

@@ -1,4 +1,4 @@
-"""Servers for tests: one without threads for its handlers, and a running one among scripted peers."""
+"""Single-server fixtures: a threadless node for handler tests, and a running server with scripted peers."""
 
 from __future__ import annotations
 
@@ -38,25 +38,25 @@ from pyraft.transport.base import IncomingRpc
 from tests.support.logs import stored
 
 PATIENCE = 30.0
-"""Seconds after which a condition that should hold by now counts as failed."""
+"""Seconds to wait for an expected condition before the test fails."""
 
 
 def fail_here(futures, make_error):
-    """What a notify thread does, on this one."""
+    """Fail ``futures`` on the calling thread instead of the notifier thread."""
     for future in futures:
         future.try_set_exception(make_error())
 
 
 def eventually(holds: Callable[[], object], what: str = "") -> None:
-    """Wait until ``holds()``; fail after PATIENCE."""
+    """Poll until ``holds()`` is true, or fail after ``WAIT_TIMEOUT`` seconds."""
     give_up_at = time.monotonic() + PATIENCE
     while not holds():
-        assert time.monotonic() < give_up_at, f"never came true: {what or holds}"
+        assert time.monotonic() < give_up_at, f"timed out waiting for: {what or holds}"
         time.sleep(0.001)
 
 
 class ClockRuntime(ThreadRuntime):
-    """The real thing, but time passes only when a test says so."""
+    """A thread runtime whose clock advances only when the test changes ``at``."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ class ClockRuntime(ThreadRuntime):
 
 
 class RecordingFSM(FSM):
-    """Remembers what it was given; returns the command in capitals."""
+    """An FSM that records applied entries and returns each command in uppercase."""
 
     def __init__(self) -> None:
         self.applied: list[Log] = []
@@ -90,7 +90,7 @@ class RecordingFSM(FSM):
 
 
 class GatedFSM(RecordingFSM):
-    """Stays in apply() until the gate is opened."""
+    """An FSM that blocks in ``apply()`` until ``gate`` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -104,7 +104,7 @@ class GatedFSM(RecordingFSM):
 
 
 def voters(*names: str) -> Configuration:
-    """A configuration in which each of ``names`` votes; addresses are the names."""
+    """Return a configuration of the voters ``names``, each with its name as its address."""
     return Configuration.of_voters({name: name for name in names})
 
 
@@ -113,7 +113,7 @@ S1_TO_S5 = voters("s1", "s2", "s3", "s4", "s5")
 
 
 class FailingStore(InmemStore):
-    """Notes every write in order; fails on request, before anything is stored."""
+    """A store that records its writes in order. If ``error`` is set, writes raise it and store nothing."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -139,7 +139,7 @@ class FailingStore(InmemStore):
 
 
 class StallingStore(InmemStore):
-    """Its writes wait while ``open`` is cleared, and then fail with ``error`` if there is one."""
+    """A store whose log writes block while ``open`` is cleared, and then raise ``error`` if it is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -167,10 +167,10 @@ def server(
     store: InmemStore | None = None,
     **settings: object,
 ) -> NodeContext:
-    """One server's parts with the log ``drawn`` and no thread running.  ``settings``: of its ``Config``.
+    """Return a threadless node with the log ``drawn``. ``settings`` are passed to ``Config``.
 
-    The configuration is put in force beside the log, so that logs can be drawn as in the
-    figures, where index 1 holds a command.
+    The configuration is installed without a log entry, so that index 1 can hold a command as in the paper's
+    figures.
     """
     if store is None:
         store = stored(drawn)
@@ -195,7 +195,7 @@ def server(
 
 
 def restarted(node: NodeContext, store: InmemStore) -> NodeContext:
-    """The server of ``node`` after a crash: only what its store holds is left."""
+    """Return ``node`` as it would restart after a crash, with only the state in ``store``."""
     return server(id=node.id, configuration=node.state.configuration, store=store)
 
 
@@ -206,12 +206,12 @@ def append_request(
     commit: int = 0,
     leader: str = "s2",
 ) -> AppendEntriesRequest:
-    """``prev`` is (index, term), as Figure 2 names them."""
+    """Build an AppendEntries request. ``prev`` is (prevLogIndex, prevLogTerm)."""
     return AppendEntriesRequest(RpcHeader(leader, leader), term, prev[0], prev[1], logs, commit)
 
 
 def vote_request(term: int, last: tuple[int, int], candidate: str = "s2", transfer: bool = False):
-    """``last`` is (index, term) of the candidate's last entry."""
+    """Build a RequestVote request. ``last`` is the (index, term) of the candidate's last entry."""
     return RequestVoteRequest(RpcHeader(candidate, candidate), term, last[0], last[1], transfer)
 
 
@@ -220,16 +220,16 @@ def pre_vote_request(term: int, last: tuple[int, int], candidate: str = "s2"):
 
 
 class ScriptedPeer:
-    """Another server as the one under test sees it: grants votes and takes entries unless told otherwise.
+    """A fake peer that grants votes and accepts entries by default.
 
     Attributes:
-        requests: everything it received, in order.
-        matched: index of the last entry that it took.
-        mute: it answers nothing at all.
-        holds_appends: it keeps requests with entries unanswered, in ``held``.
-        term: of its answers; None = that of the request.
-        is_strict: it refuses what comes behind entries that it has not taken.
-        promises: for how many milliseconds it says that it elects nobody else, if it is asked.
+        requests: All received requests, in order.
+        matched: The index of the last accepted entry.
+        mute: Whether the peer ignores all requests.
+        holds_appends: Whether requests with entries are kept in ``held`` without a response.
+        term: The term of its responses, or None to use the term of the request.
+        is_strict: Whether the peer rejects requests whose previous index is above ``matched``.
+        promises: The duration in milliseconds of the read lease that the peer grants on request.
     """
 
     def __init__(self, network: InmemNetwork, id: str) -> None:
@@ -275,7 +275,7 @@ class ScriptedPeer:
             rpc.respond(RequestPreVoteResponse(self._header, term, self.votes and term == request.term))
 
     def let_go(self) -> None:
-        """Answer what was held, and hold nothing more."""
+        """Respond to the held requests and stop holding new ones."""
         with self._lock:
             self.holds_appends = False
             held, self.held = self.held, []
@@ -286,16 +286,16 @@ class ScriptedPeer:
         return [request for request in list(self.requests) if isinstance(request, kind)]
 
     def received_entries(self) -> list[Log]:
-        """Every entry it was ever sent, in order of arrival."""
+        """Return all entries received so far, in order of arrival."""
         return [log for request in self.received(AppendEntriesRequest) for log in request.entries]
 
     def sends(self, request: object, to: str = "s1", timeout: float = PATIENCE):
-        """Ask the server under test."""
+        """Send ``request`` to the server under test and return the response."""
         return self.transport.call(Server(to, to), request, timeout)
 
 
 class Stage:
-    """A running server ``s1`` among scripted peers, on a network in memory."""
+    """A running server ``s1`` with scripted peers on an in-memory network."""
 
     def __init__(self, network: InmemNetwork, raft: Raft, fsm: FSM, store: InmemStore, peers) -> None:
         self.network = network
@@ -311,7 +311,7 @@ class Stage:
             raise AttributeError(name) from None
 
     def make_it_lead(self) -> None:
-        """Let the first peer lead for a moment and hand over: no election timeout passes."""
+        """Make s1 the leader through a transfer from the first peer, without waiting for an election timeout."""
         first = next(iter(self.peers.values()))
         first.sends(append_request(self.raft.term + 1, leader=first.id))
         first.sends(TimeoutNowRequest(RpcHeader(first.id, first.id)))
@@ -329,12 +329,13 @@ def stage(
     bootstrapped: bool = True,
     **settings: object,
 ):
-    """Run ``s1`` with scripted peers; everything is stopped at the end."""
+    """Run ``s1`` with scripted peers, and shut it down on exit."""
     network = InmemNetwork()
     store = InmemStore() if store is None else store
     fsm = RecordingFSM() if fsm is None else fsm
     snapshots = DiscardSnapshotStore() if snapshots is None else snapshots
-    # Long, so that a busy machine does not depose anybody; make_it_lead() waits for none of it.
+    # Long timeouts keep a busy machine from triggering elections. Making s1 the leader does not wait for
+    # them.
     defaults = dict(heartbeat_timeout=5.0, election_timeout=5.0, leader_lease_timeout=5.0)
     config = Config(local_id="s1", **{**defaults, **settings})
     transport = InmemTransport(network, "s1")

@@ -1,6 +1,6 @@
-"""Ports for the servers of tests, of which no two test processes get the same one.
+"""Port allocation that never gives the same port to two test processes.
 
-That nobody listens on a port says little: its server may not have started yet, or be down for a while.
+Checking that a port is unused is not enough: its server may not have started yet, or may be restarting.
 """
 
 from __future__ import annotations
@@ -13,16 +13,17 @@ import tempfile
 from pathlib import Path
 
 PORTS = range(10_000, 25_000)
-"""No system gives these to outgoing connections, and the demo takes its own from above them."""
+"""A range below the ephemeral ports of common systems and below the demo's ports."""
 
-_numbers = itertools.count(os.getpid() * 7919)  # test processes begin far from each other
+_numbers = itertools.count(os.getpid() * 7919)  # test processes start far apart
 
-# A byte for each port.  Locks end with their process, and also when it closes any descriptor of this file.
+# Each port is reserved by locking one byte of this file. The locks are released when the process exits or
+# closes any descriptor of the file.
 _claims = os.open(Path(tempfile.gettempdir(), f"pyraft-ports-{os.getuid()}"), os.O_RDWR | os.O_CREAT, 0o600)
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports in a row that nobody has, and that no other test process gets while this one lives."""
+    """Return ``count`` consecutive unused ports, reserved until this process exits."""
     ports: list[int] = []
     for number in itertools.islice(_numbers, len(PORTS) + count):
         port = PORTS[number % len(PORTS)]
@@ -36,13 +37,13 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_addresses(count: int) -> list[str]:
-    """``free_ports`` on the loopback interface."""
+    """Return ``count`` loopback addresses with reserved ports."""
     return [f"127.0.0.1:{port}" for port in free_ports(count)]
 
 
 def _claim(port: int) -> bool:
     try:
-        # First the lock: a trial on the port of another process could keep its server from listening.
+        # Lock first: a test bind on another process's port could make that process fail to listen.
         fcntl.lockf(_claims, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
         socket.create_server(("127.0.0.1", port)).close()
     except OSError:

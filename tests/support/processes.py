@@ -1,4 +1,4 @@
-"""Servers that are processes of the operating system, for tests; none outlives its ``Processes``."""
+"""Test clusters whose servers run as subprocesses. No subprocess outlives its cluster."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ _ROOT = Path(__file__).parent.parent.parent
 
 
 class ServerDiedError(Exception):
-    """The process ended before it answered."""
+    """The server process exited before it responded."""
 
 
 class ServerProcess:
-    """One server while its process lives.  See server_process.py for what it can be asked."""
+    """A handle to a server subprocess. See server_process.py for the supported commands."""
 
     def __init__(self, settings: dict[str, Any], log: Path) -> None:
         self.id: str = settings["id"]
@@ -49,11 +49,11 @@ class ServerProcess:
         self._reader.start()
 
     def ask(self, do: str, *arguments: Any) -> Any:
-        """What the server answers.
+        """Run the command ``do`` in the server and return its result.
 
         Raises:
-            ServerDiedError: it is dead, or died meanwhile.
-            RuntimeError: what went wrong there.
+            ServerDiedError: If the process exited before it responded.
+            RuntimeError: If the command raised an exception in the server.
         """
         future: Future[Any] = Future()
         with self._lock:
@@ -65,7 +65,7 @@ class ServerProcess:
                 self._process.stdin.write(json.dumps({"number": number, "do": do, "with": arguments}) + "\n")
                 self._process.stdin.flush()
             except (BrokenPipeError, ValueError):
-                raise ServerDiedError(f"{self.id} is not there to be asked for {do}") from None
+                raise ServerDiedError(f"cannot send {do} to {self.id}: the process has exited") from None
         return future.result(2 * PATIENCE)
 
     @property
@@ -73,12 +73,12 @@ class ServerProcess:
         return self._process.poll() is not None
 
     def kill(self) -> None:
-        """End it at once, as a power cut or the kernel would."""
+        """Kill the process with SIGKILL."""
         self._process.send_signal(signal.SIGKILL)
         self._wait()
 
     def stop(self) -> None:
-        """Let it shut down."""
+        """Shut the server down gracefully."""
         with self._lock:
             self._over = True
             self._process.stdin.close()
@@ -88,7 +88,7 @@ class ServerProcess:
             self.kill()
 
     def said(self) -> str:
-        """The end of its log."""
+        """Return the tail of the server's log."""
         return self._log.read_text(errors="replace")[-3000:]
 
     def _wait(self) -> None:
@@ -107,7 +107,7 @@ class ServerProcess:
             try:
                 answer = json.loads(line)
             except ValueError:
-                break  # it was killed in the middle of a line
+                break  # the process was killed in the middle of a line
             future = self._waiting.pop(answer["number"])
             if "error" in answer:
                 future.set_exception(RuntimeError(f"{self.id}: {answer['error']}"))
@@ -117,11 +117,11 @@ class ServerProcess:
             self._over = True
             waiting, self._waiting = self._waiting, {}
         for future in waiting.values():
-            future.set_exception(ServerDiedError(f"{self.id} died; it said:\n{self.said()}"))
+            future.set_exception(ServerDiedError(f"{self.id} died; its log ends with:\n{self.said()}"))
 
 
 class Processes:
-    """A cluster of them.  ``with`` ends every process, whatever happens in the block."""
+    """A cluster of server subprocesses. Leaving the ``with`` block kills all of them."""
 
     def __init__(self, root: Path, *, fsm: str = "ledger", transport: str = "grpc", **config: Any) -> None:
         self.running: dict[str, ServerProcess] = {}
@@ -138,13 +138,13 @@ class Processes:
             server.kill()
 
     def begin(self, *ids: str) -> None:
-        """Start the first members of a new cluster."""
+        """Bootstrap a new cluster with the members ``ids``."""
         self._first = {id: self._address(id) for id in ids}
         for id in ids:
             self.start(id)
 
     def start(self, id: str, *, joins: bool = False) -> ServerProcess:
-        """Start the process of ``id``, on the directory that it had; ``joins``: as one that knows no cluster."""
+        """Start server ``id`` on its data directory. With ``joins``, start it without bootstrapping."""
         settings = {
             **self._common,
             "id": id,
@@ -165,7 +165,7 @@ class Processes:
         shutil.rmtree(self._root / id)
 
     def leader(self) -> ServerProcess:
-        """Wait for one that leads, of the highest term."""
+        """Wait for a leader and return it. If there are several, return the one with the highest term."""
 
         def look() -> ServerProcess | None:
             terms = []
@@ -177,32 +177,32 @@ class Processes:
             term, _, server = max(terms, default=(0, "", None))
             return server if term else None
 
-        return self.eventually(look, "somebody leads", pause=0.05)
+        return self.eventually(look, "a leader is elected", pause=0.05)
 
     def change(self, what: str, *arguments: str) -> None:
-        """Have the leader make a change, again if leadership moves meanwhile."""
+        """Run a membership or leadership change on the leader, retrying if the leader changes."""
         deadline = time.monotonic() + PATIENCE
         may_be_made = False
         while (answer := self.leader().ask("change", what, *arguments)) != "ok":
             if answer == "ConfigError":
                 assert may_be_made, f"{what}{arguments} is illegal\n{self.said()}"
-                return  # it was made, so it cannot be made again
+                return  # an earlier attempt succeeded
             assert time.monotonic() < deadline, f"{what}{arguments}: {answer}\n{self.said()}"
             may_be_made |= answer == "LeadershipLostError"
 
     def join(self, id: str, what: str = "add_voter") -> ServerProcess:
-        """Start ``id`` as a server that knows no cluster, and add it."""
+        """Start ``id`` without a configuration and add it to the cluster."""
         server = self.start(id, joins=True)
-        server.ask("status")  # it is there, however long that took
+        server.ask("status")  # wait until the process has started
         self.change(what, id, server.address)
         return server
 
     def eventually(self, holds: Callable[[], Any], what: str, pause: float = 0.02) -> Any:
-        """Wait until ``holds()`` and return what it returned."""
+        """Poll until ``holds()`` is true and return its result."""
         deadline = time.monotonic() + PATIENCE
         while not (found := holds()):
             dead = [id for id, server in list(self.running.items()) if server.has_ended]
-            assert not [id for id in dead if id in self.running], f"{dead} ended by themselves\n{self.said()}"
+            assert not [id for id in dead if id in self.running], f"{dead} exited unexpectedly\n{self.said()}"
             assert time.monotonic() < deadline, f"not within {PATIENCE:g} s: {what}\n{self.said()}"
             time.sleep(pause)
         return found
@@ -217,12 +217,12 @@ class Processes:
 
 
 class Writer:
-    """Writes numbers, one after the other, through whoever leads, until it is told to stop.
+    """A thread that writes increasing numbers through the current leader until it is stopped.
 
-    A number is never sent again once its outcome is unknown.
+    A write with an unknown outcome is never retried.
 
     Attributes:
-        acknowledged: those that are certainly in the state, each once.
+        acknowledged: The acknowledged numbers, each of which must be in the state exactly once.
     """
 
     def __init__(self, cluster: Processes) -> None:
@@ -242,14 +242,16 @@ class Writer:
             raise self._failure
 
     def stop(self) -> None:
-        """Write no more; the last write is over on return."""
+        """Stop writing and wait for the last write to finish."""
         self._over.set()
         self._thread.join()
 
     def goes_on(self, count: int = 10) -> None:
-        """Wait until ``count`` more writes were acknowledged."""
+        """Wait until ``count`` more writes are acknowledged."""
         target = len(self.acknowledged) + count
-        self._cluster.eventually(lambda: self._failure or len(self.acknowledged) >= target, "writes go on")
+        self._cluster.eventually(
+            lambda: self._failure or len(self.acknowledged) >= target, "more writes are acknowledged"
+        )
         if self._failure is not None:
             raise self._failure
 

@@ -1,6 +1,6 @@
-"""One server as a process of its own: orders on standard input, answers on standard output, a line of JSON each.
+"""A server subprocess that reads commands from stdin and writes responses to stdout, as JSON lines.
 
-It ends when its standard input does, so it never outlives the test that started it.
+The process exits when stdin is closed, so it never outlives the test that started it.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ from pyraft.snapshots import SnapshotSink
 from pyraft.transport import TcpTransport
 
 PATIENCE = 40.0
-"""Seconds that an order may take."""
+"""The timeout for a command, in seconds."""
 _LAST_WORDS = 10.0
-"""Seconds for an orderly end once the parent is gone."""
+"""Seconds allowed for a graceful shutdown after stdin is closed."""
 _PIECE = 64 * 1024
-_BODY = bytes(range(256)) * (_PIECE // 256 - 1) + bytes(248)  # the rest of a piece, behind its number
+_BODY = bytes(range(256)) * (_PIECE // 256 - 1) + bytes(248)  # the part of a chunk after its number
 
 
 class Ledger(FSM):
-    """Every command, a number each, in the order in which they were applied."""
+    """An FSM that records its commands, which are numbers, in the order in which they were applied."""
 
     def __init__(self) -> None:
         self.applied: list[int] = []
@@ -61,7 +61,7 @@ class Ledger(FSM):
 
 
 class Vast(FSM):
-    """A state of as many MiB as the latest command says.  It is never in memory, only its checksum is."""
+    """An FSM whose state has as many MiB as the latest command specifies. Only a checksum is kept in memory."""
 
     def __init__(self) -> None:
         self.mib = 0
@@ -95,13 +95,13 @@ class _VastSnapshot(FSMSnapshot):
 
 
 def vast_pieces(mib: int) -> Any:
-    """The state of ``mib`` MiB, piece by piece, no two of them equal."""
+    """Yield a state of ``mib`` MiB in distinct chunks."""
     for number in range((mib << 20) // _PIECE):
         yield number.to_bytes(8, "big") + _BODY
 
 
 def anonymous_bytes() -> int:
-    """Memory of this process that no file stands for, as the kernel counts it."""
+    """Return the anonymous resident memory (RssAnon) of this process, in bytes."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith("RssAnon:"):
             return int(line.split()[1]) * 1024
@@ -109,7 +109,7 @@ def anonymous_bytes() -> int:
 
 
 class MemoryWatch:
-    """Looks every few milliseconds how much anonymous memory this process has."""
+    """A thread that samples the anonymous memory of this process to track its peak."""
 
     def __init__(self) -> None:
         self._peak = 0
@@ -129,7 +129,7 @@ class MemoryWatch:
 
 
 class Orders:
-    """What the parent may ask.  Each order runs on a thread of its own."""
+    """The commands that the parent process can send. Each runs on its own thread."""
 
     def __init__(self, raft: Raft, fsm: Any) -> None:
         self._raft = raft
@@ -137,7 +137,7 @@ class Orders:
         self._memory = MemoryWatch() if isinstance(fsm, Vast) else None
 
     def write(self, number: int) -> str:
-        """``ok``, ``not applied`` (certainly), or ``unknown``."""
+        """Apply ``number`` and return ``ok``, ``not applied`` or ``unknown``."""
         try:
             self._raft.apply(b"%d" % number, timeout=PATIENCE).result(timeout=PATIENCE)
         except NotAppliedError:
@@ -147,11 +147,11 @@ class Orders:
         return "ok"
 
     def leads(self) -> int:
-        """The term that it leads, 0 if it does not."""
+        """Return the current term if this server is the leader, and 0 otherwise."""
         return self._raft.term if str(self._raft.state) == "Leader" else 0
 
     def change(self, what: str, *arguments: str) -> str:
-        """One change of members or leadership: ``ok``, or which kind of error it was."""
+        """Run a membership or leadership change, and return ``ok`` or the name of the exception type."""
         try:
             getattr(self._raft, what)(*arguments).result(timeout=PATIENCE)
         except RaftError as error:
@@ -159,14 +159,14 @@ class Orders:
         return "ok"
 
     def snapshot(self) -> int:
-        """The index of a snapshot that was taken now, or of one that covers everything already."""
+        """Take a snapshot, unless the latest one is current, and return its index."""
         try:
             return self._raft.snapshot().result(timeout=PATIENCE).index
         except NothingNewToSnapshotError:
             return self._raft.status().snapshot_index
 
     def last_index(self) -> int:
-        """The end of the log, all of it applied here.  On a leader."""
+        """Wait for a barrier and return the last log index. Works only on the leader."""
         self._raft.barrier().result(timeout=PATIENCE)
         return self._raft.last_index
 
@@ -182,7 +182,7 @@ class Orders:
         }
 
     def digest(self, index: int) -> str:
-        """Of the state once everything up to ``index`` is in it."""
+        """Return a digest of the state once ``index`` is applied."""
         self._raft.wait_applied(index, PATIENCE)
         return self._fsm.digest()
 
@@ -190,7 +190,7 @@ class Orders:
         return self._fsm.applied
 
     def measure(self) -> int:
-        """Bytes of anonymous memory now; the peak is counted from here."""
+        """Reset the peak and return the current anonymous memory, in bytes."""
         return self._memory.start_anew()
 
     def peak(self) -> int:

@@ -1,4 +1,4 @@
-"""Programs that a test runs in a terminal of their own."""
+"""Run a subprocess in its own pseudo-terminal."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ os.execv(sys.argv[1], sys.argv[1:])
 
 @contextmanager
 def in_terminal(command, environ=None):
-    """The process, and the other end of its terminal.
+    """Run ``command`` and yield the process and the master descriptor of its terminal.
 
-    Not by ``pty.fork``: that runs Python in a copy of this process, whose other threads may have held any lock.
+    This avoids ``pty.fork``, which runs Python in a forked child where locks held by other threads are never
+    released.
     """
     ours, theirs = pty.openpty()
     begin = [sys.executable, "-I", "-S", "-c", _BEGIN, *command]

@@ -1,4 +1,4 @@
-"""Threads for tests: what they returned or raised is never lost."""
+"""Thread helpers that capture the return value or exception of a function."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from tests.support.nodes import PATIENCE
 
 
 def in_thread(run: Callable[[], Any]) -> Callable[[], Any]:
-    """Run on a thread of the test's own; return what joins it and gives what it returned or raised."""
+    """Start ``run`` on a new thread. Return a function that joins it and returns the result or exception."""
     outcome: list[Any] = []
     thread = threading.Thread(target=_keeping(run, outcome), daemon=True)
     thread.start()
 
     def joined() -> Any:
         thread.join(PATIENCE)
-        assert outcome, "the thread does not end"
+        assert outcome, "the thread did not finish in time"
         return outcome[0]
 
     return joined
 
 
 def on_pyraft_thread(run: Callable[[], Any]) -> Any:
-    """Run on one of pyraft's own threads; return what it returned or raised."""
+    """Call ``run`` on a pyraft runtime thread and return its result or exception."""
     outcome: list[Any] = []
     assert ThreadRuntime().spawn("pyraft-n1-fsm", _keeping(run, outcome)).join(PATIENCE)
     return outcome[0]
