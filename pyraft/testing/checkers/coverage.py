@@ -1,11 +1,8 @@
-"""The situations that a simulated run can reach, and how often it did.
+"""Recognizes and counts the situations that a simulated run reaches.
 
-A simulator that never meets a situation proves nothing about it.  Long runs list what was never
-reached, and the mix of faults is tuned until nothing is.
-
-Recognises from outside which situations a simulated run reaches, and counts them.
-
-It judges nothing: the judge (invariants.py) tells it what happens.
+A simulation proves nothing about a situation that it never reaches. Long runs list the situations that were
+never reached, so that the fault mix can be tuned until that list is empty. This module checks no invariants.
+``InvariantChecker`` and its checkers pass events to it.
 """
 
 from __future__ import annotations
@@ -48,139 +45,139 @@ from ..sim.server import SimServer
 from .state import WINDOWS, ClusterView, Observations, Seen, window_of
 
 SITUATIONS: dict[str, str] = {
-    # elections
+    # Elections
     "leader elected": "a server won an election",
-    "leader elected with an uncommitted suffix": "its log ended in entries of older terms, not yet committed",
-    "two leaders at once": "a server was elected while another still led an older term",
-    "split vote": "two candidates of one term got votes",
-    "candidate became follower": "a candidate found a leader or a later term",
-    "pre-vote refused": "a voter would not vote for who asked",
-    "vote refused: older log": "the candidate's log ended before the voter's",
-    "vote refused: leader heard": "the voter heard from a leader a moment ago, and did not even take the term",
-    "vote refused: given to another": "the voter's vote of that term was spent",
-    "newborn refused to vote": "a server whose disk was lost had not caught up yet",
-    "wiped server grew up": "such a server had caught up and votes again",
-    # leaders
-    "leader stepped down: lease": "no majority answered for too long",
-    "leader stepped down: higher term": "it met a later term",
-    "leader stepped down: slow write": "its own disk took longer than the election timeout",
-    "leader crashed": "the process or the machine of a leader died",
-    "leader frozen past its lease": "a leader went on after standing still for longer than its lease",
-    "leader lost for good": "a leader died after all faults, and the others had to go on without it",
-    "leader shut down in good order": "shutdown() of a leader",
-    "answer for an ended leadership": "a request of a leadership that had ended was accepted by a follower",
-    "commit ahead of the leader's disk": "a majority of followers held an entry before the leader's own write was done",
-    "commit with a voter missing": "an entry was committed that not every voter had",
-    "Figure 8": "entries of an older term were on a majority and not committed",
-    # replication
-    "uncommitted suffix replaced": "a follower dropped entries that another leader had",
-    "stale entry stored at a committed index": "a follower took an entry that another leader's commit had overtaken",
-    "follower log longer than the leader's": "a follower held more entries than the leader that asked it",
-    "probe went back twice": "the place where two logs meet was found after more than one refusal",
-    "stale term refused": "a leader of an older term asked for something",
-    "duplicate entries received": "entries came that the follower had acknowledged before",
-    "older request after a newer one": "a request came that was overtaken by a later one of its leader",
-    "batch cut by count": "a message took as many entries as it may",
-    "batch cut by bytes": "a message took as many bytes as it may",
-    "in-flight window full": "as many messages were on their way to one follower as there may be",
-    "stream broken with entries outstanding": "a stream of entries was given up before all were answered",
-    "big batch": "one message brought more than 50 entries",
-    "heartbeat on the fast path": "a heartbeat was answered without the main thread",
-    "heartbeat on the main thread": "a heartbeat was answered by the main thread",
-    # snapshots
-    "log compacted": "entries that a snapshot covers were dropped",
-    "log replaced by a snapshot": "a follower's log ended before a leader's snapshot, or contradicted it",
-    "snapshot installed on an empty log": "a server without a log got a snapshot",
-    "snapshot sent": "a leader did not have what a follower lacked, and began to send a snapshot",
-    "stale snapshot ignored": "a snapshot came that said nothing new",
-    "FSM restored": "a state machine began from a snapshot",
-    "crash while a snapshot was stored": "a process died while its disk took a snapshot in",
-    "snapshot damaged": "a bit of the newest snapshot of a server was flipped",
-    "state restored from outside": "a snapshot from outside replaced the state of the cluster",
-    "backup written": "a server wrote a backup while faults went on",
-    "backup taken back": "... and was not restored, so that a state machine got its old state again",
-    "restore refused: not leader": "... and a server that did not lead, or not any more, was asked for that",
-    "restore lost with its leader": "... and nobody knew whether it would",
-    "commands aborted by a restore": "commands were in the log, not committed, when it was replaced",
-    "stopped by a snapshot from outside": "a server stood on one that the others had gone on without",
-    "majority lost and recovered": "an operator recovered the cluster from the one server that was left",
-    # members
-    "configuration changed": "a leader committed a configuration after the first",
-    "configuration rolled back": "a server dropped a configuration that was not committed",
-    "server added": "... which had one more server",
-    "removed server added again": "... that had been a member before",
-    "removed server renewed": "a server that was no member any more got an empty disk",
-    "nonvoter promoted": "... in which a member without a vote got one",
-    "voter demoted": "... in which another voter than the leader lost its vote",
-    "server removed": "... which lacked a server, not the leader",
-    "leader removed itself": "... which lacked the leader",
-    "leader demoted itself": "... in which the leader lost its vote",
-    "address changed": "... in which a member had another address",
-    "even number of voters": "... with an even number of voters",
-    "odd number of voters": "... with an odd number of voters",
-    "one voter left": "... with a single voter",
-    "new voter had got a snapshot": "a server that was to vote had been brought up to date by a snapshot",
-    "removed server knocked": "a server that is no member asked for votes",
-    "candidate with an uncommitted configuration": "the configuration that a candidate went by was not committed",
-    "vote asked of one who does not know the candidate's": "by the log of who was asked the candidate had no vote",
-    "two changes at once": "a server was asked for a change while it had not answered another",
-    "change succeeded": "whoever asked for a change was told so",
-    "change refused: illegal": "an unknown server, the last voter, a taken address, or an old prev_index",
-    "change refused: handing over": "... because leadership was being handed over",
-    "change gave up in time": "a change waited in vain for its turn or for a new voter to catch up",
-    "change lost with its leader": "a leader lost its office before a change was committed",
-    # transfers
-    "transfer succeeded": "the target leads",
-    "transfer failed": "the target did not catch up, did not answer, or was not elected",
-    "transfer refused: another goes on": "leadership was being handed over already",
-    "transfer refused: no voter": "the target has no vote",
-    "transfer refused: no target": "the target is no member, or the leader itself, or there is nobody else",
-    "candidate told to stand": "a candidate asked for votes because its leader wanted it to",
-    "refused: handing over": "a command came while leadership was being handed over",
-    "campaign asked for": "somebody wanted a server to stand for election",
-    "campaign refused": "... which may not",
-    # reads
-    "read on a leader": "a read index that a leader asked for itself",
-    "read on a follower": "... and a follower",
-    "read on a server without a vote": "... and a member, or former member, that has no vote",
-    "state read between two commands": "a function of a reader was called with the state",
-    "read through an election": "another leader was elected between a question for the read index and its answer",
-    "read timed out": "nobody could tell a read index in time",
-    "leadership verified": "a majority confirmed a leader after it was asked",
-    "leadership not confirmed": "a server was asked whether it led, and did not, or not any more",
-    # another cluster's log
-    "another log refused": "a server heard that its log and the other's are not one log",
-    "another log asked": "... and a request that went between two such servers without that",
-    # disks and crashes
-    "crash with a commit in flight": "a process died while its disk wrote",
-    "commit in flight landed new": "... and what it wrote was there afterwards",
-    "commit in flight landed old": "... and what it wrote was not there afterwards",
-    "vote lost in a crash": "... and it was a vote or a term",
-    "crash between append and ack": "a follower died after it had stored entries and before it said so",
-    "crash between a leader's snapshot and the end of the old log": "a received snapshot was durable, and no more",
-    "crash between a snapshot and its compaction": "an own snapshot was durable, and the log still whole",
-    "crash between two steps of a compaction": "a part of what a snapshot covers was dropped",
-    "all servers down": "no process ran",
+    "leader elected with an uncommitted suffix": "the new leader's log ended with uncommitted entries from older terms",
+    "two leaders at once": "a server was elected while another was still the leader of an older term",
+    "split vote": "two candidates received votes in the same term",
+    "candidate became follower": "a candidate discovered a leader or a higher term",
+    "pre-vote refused": "a voter rejected a pre-vote request",
+    "vote refused: older log": "the candidate's log was less up to date than the voter's",
+    "vote refused: leader heard": "the voter had recent contact with a leader and did not adopt the candidate's term",
+    "vote refused: given to another": "the voter had already voted for another candidate in that term",
+    "newborn refused to vote": "a server that lost its disk rejected a vote because it had not caught up",
+    "wiped server grew up": "a server that lost its disk caught up and may vote again",
+    # Leaders
+    "leader stepped down: lease": "the leader lost contact with a quorum for too long",
+    "leader stepped down: higher term": "the leader discovered a higher term",
+    "leader stepped down: slow write": "a write to the leader's disk took longer than the election timeout",
+    "leader crashed": "the leader's process or machine crashed",
+    "leader frozen past its lease": "a leader resumed after being paused for longer than its lease",
+    "leader lost for good": "a leader failed permanently after the faults ended, and the others had to continue",
+    "leader shut down in good order": "shutdown() was called on a leader",
+    "answer for an ended leadership": "a follower accepted a request from a leader that had since stepped down",
+    "commit ahead of the leader's disk": "a quorum of followers stored an entry before the leader did",
+    "commit with a voter missing": "an entry was committed before every voter had it",
+    "Figure 8": "entries from an older term were stored on a majority but not committed",
+    # Replication
+    "uncommitted suffix replaced": "a follower truncated entries that conflicted with the leader's log",
+    "stale entry stored at a committed index": "a follower stored an entry that conflicts with a committed one",
+    "follower log longer than the leader's": "a follower had more entries than the leader that contacted it",
+    "probe went back twice": "the leader needed more than one rejection to find where two logs match",
+    "stale term refused": "a follower rejected a request from the leader of an older term",
+    "duplicate entries received": "a follower received entries that it had already acknowledged",
+    "older request after a newer one": "a request arrived after a later request from the same leader",
+    "batch cut by count": "a request reached the maximum number of entries",
+    "batch cut by bytes": "a request reached the maximum size",
+    "in-flight window full": "the maximum number of requests was in flight to one follower",
+    "stream broken with entries outstanding": "a replication stream was abandoned with requests in flight",
+    "big batch": "a request carried at least 50 entries",
+    "heartbeat on the fast path": "a heartbeat was handled without the main thread",
+    "heartbeat on the main thread": "a heartbeat was handled by the main thread",
+    # Snapshots
+    "log compacted": "entries covered by a snapshot were deleted",
+    "log replaced by a snapshot": "a follower's log ended before the leader's snapshot or conflicted with it",
+    "snapshot installed on an empty log": "a server with an empty log received a snapshot",
+    "snapshot sent": "a leader had compacted entries that a follower needed and started to send a snapshot",
+    "stale snapshot ignored": "a follower received a snapshot older than its commit index",
+    "FSM restored": "a state machine restored a snapshot",
+    "crash while a snapshot was stored": "a process crashed while it was storing a snapshot",
+    "snapshot damaged": "a bit was flipped in a server's newest snapshot",
+    "state restored from outside": "a user restore replaced the state of the cluster",
+    "backup written": "a server wrote a backup while faults were active",
+    "backup taken back": "a staged user restore was rolled back, and the state machine returned to its old state",
+    "restore refused: not leader": "a user restore was requested on a server that was not the leader",
+    "restore lost with its leader": "the leader stepped down during a user restore, so the outcome was unknown",
+    "commands aborted by a restore": "a user restore aborted uncommitted commands",
+    "stopped by a snapshot from outside": "a server stopped because the cluster had continued without its user restore",
+    "majority lost and recovered": "an operator recovered the cluster from its only surviving server",
+    # Membership
+    "configuration changed": "a leader committed a configuration other than the initial one",
+    "configuration rolled back": "a server truncated an uncommitted configuration",
+    "server added": "a committed change added a server",
+    "removed server added again": "a committed change added a former member",
+    "removed server renewed": "a removed server received an empty disk",
+    "nonvoter promoted": "a committed change promoted a non-voter",
+    "voter demoted": "a committed change demoted a voter other than the leader",
+    "server removed": "a committed change removed a server other than the leader",
+    "leader removed itself": "a committed change removed the leader",
+    "leader demoted itself": "a committed change demoted the leader",
+    "address changed": "a committed change updated a member's address",
+    "even number of voters": "a committed change left an even number of voters",
+    "odd number of voters": "a committed change left an odd number of voters",
+    "one voter left": "a committed change left a single voter",
+    "new voter had got a snapshot": "a new voter had caught up from a snapshot",
+    "removed server knocked": "a non-member requested votes",
+    "candidate with an uncommitted configuration": "a candidate campaigned under an uncommitted configuration",
+    "vote asked of one who does not know the candidate's": "the recipient did not know the candidate as a voter",
+    "two changes at once": "a membership change was requested while another was pending on the same server",
+    "change succeeded": "a membership change was reported as successful",
+    "change refused: illegal": "an unknown server, the last voter, an address in use or a stale prev_index",
+    "change refused: handing over": "a change was rejected during a leadership transfer",
+    "change gave up in time": "a change timed out in the queue or while a new voter was catching up",
+    "change lost with its leader": "the leader stepped down before a change was committed",
+    # Leadership transfers
+    "transfer succeeded": "the target became the leader",
+    "transfer failed": "the target did not catch up, did not respond or was not elected",
+    "transfer refused: another goes on": "another leadership transfer was in progress",
+    "transfer refused: no voter": "the target was a non-voter",
+    "transfer refused: no target": "the target was a non-member or the leader itself, or there was no other voter",
+    "candidate told to stand": "a candidate requested votes as the target of a leadership transfer",
+    "refused: handing over": "a command was rejected during a leadership transfer",
+    "campaign asked for": "campaign() was called on a server",
+    "campaign refused": "campaign() was called on a server that may not campaign",
+    # Reads
+    "read on a leader": "a leader obtained a read index",
+    "read on a follower": "a follower obtained a read index",
+    "read on a server without a vote": "a non-voter or former member obtained a read index",
+    "state read between two commands": "a read function was called with the state",
+    "read through an election": "a new leader was elected while a read index request was pending",
+    "read timed out": "a read index request timed out",
+    "leadership verified": "a quorum confirmed the leader after a verify_leader() call",
+    "leadership not confirmed": "verify_leader() failed because the server was not the leader",
+    # Foreign logs
+    "another log refused": "a request was rejected because the two servers' logs are foreign to each other",
+    "another log asked": "a request passed between two servers with foreign logs without that being detected",
+    # Disks and crashes
+    "crash with a commit in flight": "a process crashed during a disk write",
+    "commit in flight landed new": "a write that was in flight survived the crash",
+    "commit in flight landed old": "a write that was in flight was lost in the crash",
+    "vote lost in a crash": "a vote or term that was being written was lost in the crash",
+    "crash between append and ack": "a follower crashed after storing entries but before acknowledging them",
+    "crash between a leader's snapshot and the end of the old log": "only the received snapshot was durable",
+    "crash between a snapshot and its compaction": "a local snapshot was durable, but the log was not yet compacted",
+    "crash between two steps of a compaction": "only some of the entries that a snapshot covers had been deleted",
+    "all servers down": "no server was running",
     "disk wiped": "a server lost its disk",
-    "stopped by a full disk": "a server stopped by itself",
-    "stopped by an I/O error": "a server stopped by itself",
-    "stopped by a corrupt record": "a server stopped by itself",
-    "stopped by its FSM": "a server stopped by itself",
-    # commands
-    "refused: not leader": "a command came to a server that does not lead",
-    "refused: queue full": "a command found no room in time",
-    "refused: shut down": "a command came to a server that was stopping",
-    "leadership lost": "the leader of a command's term lost its office before it was committed",
-    "shut down with commands under way": "commands in the log of a server that stopped",
-    "unknown outcome, applied": "a command was committed after its client had been told that nobody knows",
-    "answer after the caller gave up": "a future was done after its caller had stopped waiting",
-    "FSM far behind": "a state machine was more than 100 entries behind the commit index",
-    "starvation ended": "threads that were held back ran again",
+    "stopped by a full disk": "a server stopped itself because its disk was full",
+    "stopped by an I/O error": "a server stopped itself after an I/O error",
+    "stopped by a corrupt record": "a server stopped itself after reading a corrupt record",
+    "stopped by its FSM": "a server stopped itself because its FSM failed",
+    # Commands
+    "refused: not leader": "a command was submitted to a server that was not the leader",
+    "refused: queue full": "a command timed out waiting for space in the queue",
+    "refused: shut down": "a command was submitted to a server that was shutting down",
+    "leadership lost": "the leader stepped down before a command was committed",
+    "shut down with commands under way": "a server shut down with commands in flight",
+    "unknown outcome, applied": "a command was committed after its outcome had been reported as unknown",
+    "answer after the caller gave up": "a future completed after its caller had stopped waiting",
+    "FSM far behind": "a state machine was 100 entries behind the commit index",
+    "starvation ended": "starved threads resumed",
 }
-"""What each situation means, by name."""
+"""A description of each situation, by coverage name."""
 
-_FAR_BEHIND = 100  # entries
-_BIG_BATCH = 50  # entries
+_FAR_BEHIND = 100  # Entries.
+_BIG_BATCH = 50  # Entries.
 _FAILURES: dict[str, list[tuple[type[RaftError], str]]] = {
     "read": [(ReadTimeoutError, "read timed out")],
     "verify": [(NotLeaderError, "leadership not confirmed")],
@@ -202,65 +199,65 @@ _FAILURES: dict[str, list[tuple[type[RaftError], str]]] = {
         (LeadershipLostError, "restore lost with its leader"),
     ],
 }
-"""By kind of question: what an error of a class means."""
+"""The situation that each error type represents, by kind of API call."""
 
 
 class Coverage(dict[str, int]):
-    """How often each situation was reached; those that were not are missing."""
+    """The number of times that each situation was reached. Situations that were never reached are absent."""
 
     def reached(self, situation: str) -> None:
-        """Count ``situation``.
+        """Count one occurrence of ``situation``.
 
         Raises:
-            ConfigError: it is neither in ``SITUATIONS`` nor in ``WINDOWS``.
+            ConfigError: If the name is in neither ``SITUATIONS`` nor ``WINDOWS``.
         """
         if situation not in SITUATIONS and situation not in WINDOWS:
-            raise ConfigError(f"{situation!r} is not a situation: add it to SITUATIONS with its meaning")
+            raise ConfigError(f"unknown situation {situation!r}: add it to SITUATIONS with a description")
         self[situation] = self.get(situation, 0) + 1
 
 
 def never_reached(counts: Mapping[str, int]) -> list[str]:
-    """The situations that ``counts`` lacks, in the table's order."""
+    """Return the situations that have no count in ``counts``, in table order."""
     return [situation for situation in SITUATIONS if not counts.get(situation)]
 
 
 class _Link:
-    """What one leader has sent to one follower in one term."""
+    """The replication traffic from one leader to one follower in one term."""
 
     __slots__ = ("commit", "outstanding", "refusals", "term")
 
     def __init__(self, term: int) -> None:
         self.term = term
-        self.outstanding = 0  # requests with entries that are not answered
-        self.refusals = 0  # in a row
-        self.commit = 0  # the highest commit index of a request that arrived
+        self.outstanding = 0  # Requests with entries that await a response.
+        self.refusals = 0  # Consecutive rejections.
+        self.commit = 0  # The highest commit index in any delivered request.
 
 
 class Scout:
-    """Counts situations.
+    """Recognizes situations in simulation events and counts them.
 
     Attributes:
-        coverage: of the run so far.
+        coverage: The counts for the run so far.
     """
 
-    def __init__(self, judge: Observations, cluster: ClusterView) -> None:
+    def __init__(self, checker: Observations, cluster: ClusterView) -> None:
         self.coverage = Coverage()
-        self._judge = judge
+        self._checker = checker
         self._cluster = cluster
         self._links: dict[tuple[str, str], _Link] = {}
-        self._candidates: dict[int, str] = {}  # term -> who got its first vote
-        self._in_figure_8: set[int] = set()  # terms; only looked up
+        self._candidates: dict[int, str] = {}  # The latest candidate to receive a vote, by term.
+        self._in_figure_8: set[int] = set()  # Terms that were already counted.
         self._was_holding = False
-        self._dying: tuple[Seen, int, str] | None = None  # its steps so far, and the window that it is in
+        self._dying: tuple[Seen, int, str] | None = None  # Server, step count and crash window.
 
     def reached(self, situation: str) -> None:
-        """Count ``situation``."""
+        """Count one occurrence of ``situation``."""
         self.coverage.reached(situation)
 
     # -- roles -----------------------------------------------------------------------------------
 
     def role_changed(self, server: SimServer, seen: Seen, after: RaftState, silence: float) -> None:
-        """``silence``: for how long a leader had no majority."""
+        """Record a role change. ``silence`` is the time in seconds since a leader last had quorum contact."""
         if seen.role is RaftState.LEADER and after is RaftState.FOLLOWER:
             config = self._cluster.config
             if seen.goes_by.term > seen.led_in:
@@ -269,22 +266,22 @@ class Scout:
                 self.reached("leader stepped down: slow write")
             elif silence > config.leader_lease_timeout * 0.8:
                 self.reached("leader stepped down: lease")
-            else:  # the request that it left for its next role brings the later term
+            else:  # The higher term is in a request that the leader deferred to its next role.
                 self.reached("leader stepped down: higher term")
         elif seen.role is RaftState.CANDIDATE and after is RaftState.FOLLOWER:
             self.reached("candidate became follower")
             seen.stood_in_vain += 1
 
     def elected(self, seen: Seen, others: list[Seen], committed: int) -> None:
-        """``seen`` leads now; ``others`` are the servers that run; ``committed`` entries are committed."""
+        """Record an election, given the other running servers and the length of the committed log."""
         self.reached("leader elected")
-        if len(seen.logs) > max(committed, 2):  # every log begins with the bootstrap's entry
+        if len(seen.logs) > max(committed, 2):  # Every log starts with the bootstrap entry.
             self.reached("leader elected with an uncommitted suffix")
         if any(other.role is RaftState.LEADER for other in others):
             self.reached("two leaders at once")
 
     def voted(self, ballot: Ballot, before: Ballot) -> None:
-        """A ballot is durable."""
+        """Record a hard state that has become durable."""
         if ballot.voted_for is not None and ballot.newborn is None:
             first = self._candidates.setdefault(ballot.term, ballot.voted_for)
             if first != ballot.voted_for:
@@ -296,12 +293,12 @@ class Scout:
     # -- commits ---------------------------------------------------------------------------------
 
     def committed(self, holders: int, voters: int) -> None:
-        """A leader committed an entry that ``holders`` of the voters hold."""
+        """Record that a leader committed an entry stored on ``holders`` of the voters."""
         if holders < voters:
             self.reached("commit with a voter missing")
 
     def stored(self, seen: Seen, voters: list[Seen], uncommitted: int) -> None:
-        """``seen`` has entries durable; ``uncommitted`` is the first index that is not committed."""
+        """Record that a server stored entries. ``uncommitted`` is the first uncommitted index."""
         if seen.role is RaftState.LEADER:
             last = seen.logs[-1]
             others = sum(other is not seen and other.holds(last.index, last.term) for other in voters)
@@ -312,7 +309,7 @@ class Scout:
                 self._look_for_figure_8(leader, voters, uncommitted)
 
     def _look_for_figure_8(self, leader: Seen, voters: list[Seen], index: int) -> None:
-        """Whether a leader's oldest uncommitted entry is of an older term and on a majority."""
+        """Count "Figure 8" if the leader's first uncommitted entry is from an older term and on a majority."""
         term, entry = leader.led_in, leader.logs[index]
         if entry.term == term or term in self._in_figure_8:
             return
@@ -323,7 +320,7 @@ class Scout:
     # -- messages --------------------------------------------------------------------------------
 
     def request_sent(self, src: str, dst: str, seen: Seen, request: AnyRequest) -> None:
-        """A server asks."""
+        """Record an outgoing request."""
         if isinstance(request, InstallSnapshotRequest):
             self.reached("snapshot sent")
         elif isinstance(request, RequestVoteRequest | RequestPreVoteRequest):
@@ -353,20 +350,22 @@ class Scout:
     def _asks_for_votes(
         self, src: str, dst: str, seen: Seen, request: RequestVoteRequest | RequestPreVoteRequest
     ) -> None:
-        judge = self._judge
-        if judge.members.find(src.split(":")[0]) is None:
+        checker = self._checker
+        if checker.members.find(src.split(":")[0]) is None:
             self.reached("removed server knocked")
-        if seen.disk.members_index >= max(len(judge.committed), 2):  # 1 is the bootstrap's
+        if seen.disk.members_index >= max(
+            len(checker.committed), 2
+        ):  # Index 1 is the bootstrap configuration.
             self.reached("candidate with an uncommitted configuration")
         if isinstance(request, RequestVoteRequest) and request.leadership_transfer:
             self.reached("candidate told to stand")
-        if not judge.seen(dst.split(":")[0]).disk.members.is_voter(src.split(":")[0]):
+        if not checker.seen(dst.split(":")[0]).disk.members.is_voter(src.split(":")[0]):
             self.reached("vote asked of one who does not know the candidate's")
 
     def response_sent(
         self, src: str, dst: str, seen: Seen, request: AnyRequest, response: AnyResponse
     ) -> None:
-        """A server answers; ``dst`` is who asked."""
+        """Record a response from ``src`` to the requester ``dst``."""
         if isinstance(response, AppendEntriesResponse) and isinstance(request, AppendEntriesRequest):
             if response.term > request.term:
                 self.reached("stale term refused")
@@ -394,7 +393,7 @@ class Scout:
         response: AppendEntriesResponse,
     ) -> None:
         link = self._link(leader, follower, request.term)
-        asker = self._judge.seen(leader.split(":")[0])
+        asker = self._checker.seen(leader.split(":")[0])
         if response.last_log >= len(asker.logs) and seen.logs[-1].term < request.term:
             self.reached("follower log longer than the leader's")
         if request.leader_commit_index < link.commit:
@@ -431,10 +430,10 @@ class Scout:
             link = self._links[leader, follower] = _Link(term)
         return link
 
-    # -- ends ------------------------------------------------------------------------------------
+    # -- crashes and shutdowns -------------------------------------------------------------------
 
     def crashing(self, server: SimServer, seen: Seen) -> None:
-        """A process is about to die."""
+        """Record that a process is about to crash."""
         if seen.role is RaftState.LEADER:
             self.reached("leader crashed")
         if server.disk.closing:
@@ -451,7 +450,7 @@ class Scout:
             self.reached("all servers down")
 
     def _look_between_steps(self, server: SimServer, seen: Seen) -> None:
-        """Whether one durable step is done and the next one, which belongs to it, is not."""
+        """Count a crash that falls between a durable snapshot and the log deletion that must follow it."""
         newest, raft = seen.disk.snapshot, server.raft
         if newest is None or raft is None or server.disk.in_flight is not None:
             return
@@ -464,7 +463,7 @@ class Scout:
             self.reached("crash between two steps of a compaction")
 
     def crashed(self, transaction: Transaction | None, landed: bool) -> None:
-        """A process died while ``transaction`` was under way."""
+        """Record a crash, and whether the in-flight ``transaction`` survived it."""
         dying, self._dying = self._dying, None
         if dying is not None and dying[0].steps == dying[1]:
             self.reached(dying[2])
@@ -475,7 +474,7 @@ class Scout:
             self.reached("vote lost in a crash")
 
     def stopped_by_itself(self, failure: RaftError, is_stranded: bool) -> None:
-        """A server could not go on; ``is_stranded``: it stands on a snapshot that the others have not got."""
+        """Record that a server stopped itself. The flag is set if the cluster discarded its user restore."""
         if isinstance(failure, FSMFailedError):
             self.reached("stopped by its FSM")
         elif isinstance(failure, StoreFullError):
@@ -488,21 +487,21 @@ class Scout:
             self.reached("stopped by an I/O error")
 
     def stopping(self, seen: Seen, pending: int) -> None:
-        """A server is asked to shut down while ``pending`` futures are open."""
+        """Record a graceful shutdown with ``pending`` incomplete futures."""
         if seen.role is RaftState.LEADER:
             self.reached("leader shut down in good order")
         if pending:
             self.reached("shut down with commands under way")
 
     def thawed(self, seen: Seen, seconds: float) -> None:
-        """A server goes on after standing still for ``seconds``."""
+        """Record that a server resumed after being paused for ``seconds``."""
         if seen.role is RaftState.LEADER and seconds > self._cluster.config.leader_lease_timeout:
             self.reached("leader frozen past its lease")
 
-    # -- commands, and the rest ------------------------------------------------------------------
+    # -- commands and other API calls ------------------------------------------------------------
 
     def future_failed(self, error: BaseException) -> None:
-        """A command was refused or lost."""
+        """Record the failure of a command."""
         if isinstance(error, NotLeaderError):
             self.reached("refused: not leader")
         elif isinstance(error, EnqueueTimeoutError):
@@ -517,19 +516,19 @@ class Scout:
             self.reached("refused: shut down")
 
     def question_failed(self, kind: str, error: BaseException) -> None:
-        """A read, a change of members or a transfer was refused or lost."""
+        """Record the failure of an API call other than a command."""
         for failures, situation in _FAILURES.get(kind, ()):
             if isinstance(error, failures):
                 self.reached(situation)
                 return
 
     def applying(self, commit: int, index: int) -> None:
-        """An FSM is given the entry at ``index``."""
+        """Record that an FSM applied the entry at ``index``."""
         if commit - index == _FAR_BEHIND:
             self.reached("FSM far behind")
 
     def tick(self, is_holding: bool) -> None:
-        """Called now and then."""
+        """Record whether the scheduler is starving any threads. Called periodically."""
         if self._was_holding and not is_holding:
             self.reached("starvation ended")
         self._was_holding = is_holding

@@ -1,10 +1,8 @@
-"""What state machines are given, and what they answer.
+"""Checks the entries and snapshots that state machines receive, and the results that they return.
 
-Knows the snapshots that came from outside, and where in which log each of them stands.
-
-A restore behaves like one entry that replaces everything, at an index where no log has one. So
-the judge's copies of the logs get an entry there, a *mark*, and all that is promised of entries
-holds of it, too.
+A user restore behaves like a single entry that replaces the entire state, at an index where no log has an
+entry. The checkers therefore insert a placeholder entry at that index in their copies of the logs, so that
+all invariants about entries also apply to restores.
 """
 
 from __future__ import annotations
@@ -22,20 +20,20 @@ from ..sim.server import SimServer
 from .coverage import Scout
 from .state import ClusterView, DiskLog, Known, Observations
 
-_RESULTS = 4096  # answers of an FSM that are kept for the futures that bring them
+_RESULTS = 4096  # FSM results to retain for comparison with futures and other servers.
 
 _MARK = b"a snapshot from outside"
 
 
 @lru_cache(maxsize=256)
 def _field_of(instant: int) -> bytes:
-    """What the entries of a batch end with; nothing if others would read another instant in that."""
+    """Return the encoded timestamp field that ends an entry, or ``b""`` if it decodes to another value."""
     field = timestamp_field(instant)
     return field if Log(appended_at=None, encoded=field).appended_at == instant else b""
 
 
 def _has_instant_of_its_bytes(log: Log) -> bool:
-    """Whether every other server reads the same ``appended_at`` in it."""
+    """Return whether ``log.appended_at`` equals the value that other servers decode from the entry."""
     field = _field_of(log.appended_at)
     if field and log.encoded.endswith(log.data + field):
         return True
@@ -49,31 +47,30 @@ class _Checkers(Observations, Protocol):
 
 
 class FsmWatch:
-    """I5 and I9, of commands and snapshots."""
+    """Checks how state machines apply commands and restore snapshots (I5, I9)."""
 
     def __init__(
-        self, judge: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
+        self, checker: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
     ) -> None:
-        """``broken`` is told of every promise that does not hold."""
-        self._judge = judge
+        self._checker = checker
         self._cluster = cluster
         self._known = known
         self._broken = broken
 
     def applying(self, server: SimServer, log: Log) -> None:
-        """I9: an FSM is about to be given ``log``: nobody may believe that it has it."""
+        """Check that ``log`` is not reported as applied before the FSM receives it (I9)."""
         if server.raft is not None and server.raft.applied_index >= log.index:
-            self._broken("I9", f"{server.id} says that entry {log.index} is applied, and begins to apply it")
+            self._broken("I9", f"{server.id} reported entry {log.index} as applied before applying it")
 
     def applied(self, server: SimServer, log: Log, result: Any) -> None:
-        """I5: an FSM was given ``log`` and answered ``result``."""
+        """Check that the FSM was allowed to apply ``log`` and that ``result`` matches other servers (I5)."""
         seen, index, committed = self._known.seen(server.id), log.index, self._known.committed
         if index <= seen.applied:
             self._broken("I5", f"{server.id} applied entry {index} after entry {seen.applied}")
         if index > seen.applied + 1:
             for skipped in committed[seen.applied + 1 : index]:
                 if skipped.type is LogType.COMMAND:
-                    self._broken("I5", f"{server.id} applied entry {index} and never entry {skipped.index}")
+                    self._broken("I5", f"{server.id} applied entry {index} but skipped entry {skipped.index}")
         seen.applied = index
         if server.raft is not None:
             context = server.raft._node.context
@@ -83,75 +80,93 @@ class FsmWatch:
         if len(seen.results) > _RESULTS:
             del seen.results[next(iter(seen.results))]
         if index > seen.commit:
-            self._broken("I9", f"{server.id} applied entry {index} and knows {seen.commit} as committed")
+            self._broken("I9", f"{server.id} applied entry {index}, but its commit index is {seen.commit}")
         expected = committed[index] if index < len(committed) else None
         if expected is None:
-            self._broken("I5", f"{server.id} applied entry {index}, which nobody has committed")
+            self._broken("I5", f"{server.id} applied entry {index}, which is not committed")
         elif expected.encoded != log.encoded:
-            self._broken("I5", f"{server.id} applied {log!r} where {expected!r} is committed")
+            self._broken("I5", f"{server.id} applied {log!r}, but the committed entry is {expected!r}")
         elif log._appended_at is not None and not _has_instant_of_its_bytes(log):
-            self._broken("I5", f"{server.id} applied entry {index} with another appended_at than others will")
+            self._broken(
+                "I5",
+                f"{server.id} applied entry {index} with an appended_at that differs from the replicated "
+                "value",
+            )
         self._compare_answer(server.id, log, describe(result))
-        self._judge.scout.applying(seen.commit, index)
+        self._checker.scout.applying(seen.commit, index)
 
     def _compare_answer(self, server: str, log: Log, answer: str) -> None:
-        """I5: a snapshot that forgets something shows in no comparison of snapshots."""
+        """Check that every server returns the same result for an entry (I5).
+
+        This detects a snapshot that omits part of the state, which comparing snapshots cannot do.
+        """
         place = log.index, log.term
         first, said = self._known.answers.setdefault(place, (server, answer))
         if answer != said:
             self._broken(
                 "I5",
-                f"the answers of {first} and {server} to entry {log.index} differ: {short(said)} and {short(answer)}. "
-                f"Does the snapshot hold all that apply() uses, and does apply() use nothing else?",
+                f"{first} and {server} returned different results for entry {log.index}: {short(said)} and "
+                f"{short(answer)}. Check that the snapshot contains all state that apply() uses, and that "
+                "apply() is deterministic.",
             )
         if len(self._known.answers) > _RESULTS:
             del self._known.answers[next(iter(self._known.answers))]
 
     def restoring(self, server: SimServer, meta: SnapshotMeta) -> None:
-        """I9: an FSM is about to get the state of a snapshot: nobody may believe that it has it."""
+        """Check that a snapshot is not reported as applied before the FSM restores it (I9)."""
         if server.raft is not None and server.raft.applied_index >= meta.index:
             self._broken(
-                "I9", f"{server.id} says that entry {meta.index} is applied, and begins to restore it"
+                "I9",
+                f"{server.id} reported entry {meta.index} as applied before restoring the snapshot at "
+                "that index",
             )
 
     def restored(self, server: SimServer, meta: SnapshotMeta) -> None:
-        """I5: an FSM has the state of a snapshot."""
+        """Check that a restored snapshot moves the FSM forward (I5)."""
         seen = self._known.seen(server.id)
         if meta.index <= seen.applied:
-            self._broken("I5", f"{server.id} restores entry {meta.index} after it applied {seen.applied}")
+            self._broken(
+                "I5",
+                f"{server.id} restored a snapshot at entry {meta.index} after applying entry {seen.applied}",
+            )
         seen.applied = meta.index
-        self._judge.scout.reached("FSM restored")
+        self._checker.scout.reached("FSM restored")
 
     def tried_out(self, server: SimServer, meta: SnapshotMeta | None) -> None:
-        """An FSM has the state of a snapshot from outside that is none yet; or (None, or its place) its own again."""
+        """Record that the FSM loaded a staged user restore, or rolled it back.
+
+        For a rollback, ``meta`` is None or has the server's applied index.
+        """
         if server.raft is None:
             return
         seen = self._known.seen(server.id)
         seen.trial_waited = False
         seen.applied = server.raft.applied_index if meta is None else meta.index
         if seen.applied == server.raft.applied_index:
-            self._judge.scout.reached("backup taken back")
+            self._checker.scout.reached("backup taken back")
 
 
 class RestoreWatch:
-    """Every snapshot from outside that became durable anywhere."""
+    """Tracks every user restore that became durable on any server."""
 
     def __init__(self, broken: Callable[[str, str], None], written_anew: Callable[[bytes], bytes]) -> None:
-        """Know of none.
+        """Initialize the checker.
 
         Args:
-            broken: is told of every promise that does not hold.
-            written_anew: what a state machine that has restored these bytes writes itself.
+            on_violation: Called with the ID of a violated invariant and a message.
+            reserialize: Returns the snapshot that an FSM writes after restoring the given bytes.
         """
         self._broken = broken
         self._written_anew = written_anew
-        self._logs: dict[tuple[int, int], list[Log]] = {}  # (index, term) -> the log that ends with the mark
-        self._states: dict[tuple[int, int], list[bytes]] = {}  # the same one, in its forms
+        # The log that ends with the restore's placeholder, by (index, term).
+        self._logs: dict[tuple[int, int], list[Log]] = {}
+        # The equivalent serializations of each restored state.
+        self._states: dict[tuple[int, int], list[bytes]] = {}
 
     def begins(self, disk: DiskLog, stored: StoredSnapshot) -> None:
-        """A leader with the log ``disk`` makes a snapshot from outside durable, behind the end of its log."""
+        """Record that the leader with log ``disk`` stored a user restore beyond the end of that log."""
         meta = stored.meta
-        if disk.first >= len(disk.logs):  # no entry is there that would go with a write
+        if disk.first >= len(disk.logs):  # The log is empty, so no deletion will follow.
             disk.first = meta.index + 1
         for index in range(len(disk.logs), meta.index + 1):
             disk.append(Log(index, meta.term, LogType.NOOP, _MARK))
@@ -159,36 +174,43 @@ class RestoreWatch:
         self._states[meta.index, meta.term] = [stored.data]
 
     def is_one(self, index: int, term: int) -> bool:
-        """Whether the snapshot of that place came from outside."""
+        """Return whether the snapshot at this index and term is a user restore."""
         return (index, term) in self._logs
 
     def log_for(self, snapshot: SnapshotMeta, committed: list[Log]) -> list[Log]:
-        """The log that ``snapshot`` stands for; only as much as is committed if it is one of the cluster's own."""
+        """Return the log that ``snapshot`` represents, which is ``committed`` for an ordinary snapshot."""
         return self._logs.get((snapshot.index, snapshot.term), committed)
 
     def behind_marks(self, disk: DiskLog, index: int) -> int:
-        """The first index from ``index`` on that may really be on the disk."""
+        """Return the first index at or after ``index`` that is not a placeholder."""
         while index < len(disk.logs) and disk.logs[index].data == _MARK:
             index += 1
         return index
 
     def kept(self, server: str, stored: StoredSnapshot) -> None:
-        """I5: another server has got it, or one that has restored it writes a snapshot of its own there."""
+        """Check that a snapshot at the index of a user restore contains the restored state (I5).
+
+        The server either received the snapshot or took its own after restoring it.
+        """
         meta = stored.meta
         forms = self._states[meta.index, meta.term]
         if stored.data not in forms and len(forms) == 1:
-            with suppress(Exception):  # a user's; then there is no other form
+            with suppress(Exception):  # The user's FSM failed, so there is no second serialization.
                 forms.append(self._written_anew(forms[0]))
         if stored.data not in forms:
-            self._broken("I5", f"{server} keeps another state than was restored as entry {meta.index}")
+            self._broken(
+                "I5",
+                f"{server} stored a snapshot at entry {meta.index} that differs from the user restore at "
+                "that index",
+            )
 
     def is_stranded(self, disk: DiskLog, committed: list[Log], up_to: int | None = None) -> bool:
-        """Whether a server stands on a snapshot from outside without which the others may have gone on.
+        """Return whether a server's log is based on a user restore that the cluster has not committed.
 
-        It cannot go back, so when it hears that they have it stops.
+        The server cannot undo the restore, so it stops if it learns that the cluster continued without it.
 
         Args:
-            up_to: look at no snapshot that ends behind it.
+            up_to: Ignore restores beyond this index.
         """
         for index, term in self._logs:
             if up_to is not None and index > up_to:
@@ -200,7 +222,7 @@ class RestoreWatch:
         return False
 
     def is_overtaken(self, disk: DiskLog, committed: list[Log]) -> bool:
-        """Whether a server stands on a snapshot from outside that can never be committed: something else is."""
+        """Return whether a server's log is based on a user restore that conflicts with committed entries."""
         for index, term in self._logs:
             if index < len(disk.logs) and disk.logs[index].term == term:
                 other = committed[min(index, len(committed) - 1)]

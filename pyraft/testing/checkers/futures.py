@@ -1,8 +1,7 @@
-"""Watches every future that a simulated program was given: it is resolved once, and truthfully.
+"""Checks that every future returned to a simulated application completes once, with a correct result.
 
-Watches what servers answer to their own programs' questions: reads, changes of members, transfers.
-
-Every answer comes once and is true.
+``FutureChecker`` covers commands. ``ApiCallChecker`` covers the other calls, such as reads, membership
+changes and leadership transfers.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ from .fsm import RestoreWatch
 from .state import ClusterView, Instant, Observations
 
 _ANSWERS = (CommandFailedError, ConflictError, StateFullError)
-"""What the state machines of ``pyraft.store`` raise."""
+"""The errors that the state machines in ``pyraft.store`` raise."""
 _SENSIBLE = (NotAppliedError, OutcomeUnknownError, RaftShutdownError, FSMFailedError, *_ANSWERS)
 
 
@@ -72,12 +71,12 @@ class _Checkers(Observations, Protocol):
 
 
 class _Watched:
-    """A future, and what it said when it was done."""
+    """A command's future, and its outcome at the time of completion."""
 
     __slots__ = ("command", "error", "future", "is_done", "leads_in", "value")
 
     def __init__(self, command: bytes, future: ApplyFuture, leads_in: int) -> None:
-        """``leads_in``: the term that its server leads, 0 if it does not."""
+        """Track ``future``. The last argument is the term that its server leads, or 0 on a non-leader."""
         self.command = command
         self.leads_in = leads_in
         self.future = future
@@ -87,11 +86,10 @@ class _Watched:
 
 
 class FutureWatch:
-    """The futures of every incarnation that still runs."""
+    """Checks the command futures of every running incarnation (I11)."""
 
-    def __init__(self, judge: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
-        """``broken`` is told of every promise that does not hold."""
-        self._judge = judge
+    def __init__(self, checker: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
+        self._checker = checker
         self._cluster = cluster
         self._broken = broken
         self._watched: dict[Group, list[_Watched]] = {}
@@ -99,33 +97,33 @@ class FutureWatch:
     def made(
         self, server: SimServer, group: Group, command: bytes, future: ApplyFuture, led_in: int | None
     ) -> None:
-        """``future`` is of ``command``, given to ``server``; see ``Judge.asked``."""
+        """Start tracking the future of ``command``. See ``InvariantChecker.command_submitted``."""
         watched = _Watched(command, future, leads_in(server) if led_in is None else led_in)
         self._watched.setdefault(group, []).append(watched)
         future.add_done_callback(partial(self._done, server, group, watched))
 
     def pending(self, group: Group) -> int:
-        """How many futures of an incarnation are not done."""
+        """Return the number of incomplete futures of an incarnation."""
         return sum(not watched.future.done() for watched in self._watched.get(group, ()))
 
     def check(self, group: Group) -> None:
-        """Whether the futures of an incarnation still say what they said when they were done."""
+        """Check that no completed future of an incarnation has changed its outcome."""
         for watched in self._watched.get(group, ()):
             if watched.is_done:
                 self._check_unchanged(watched)
 
     def check_all(self) -> None:
-        """The same for all that still run."""
+        """Run ``check`` for every running incarnation."""
         for group in self._watched:
             self.check(group)
 
     def ended(self, group: Group) -> None:
-        """An incarnation is over: nobody looks at its futures any more."""
+        """Check the futures of a terminated incarnation once more and stop tracking them."""
         self.check(group)
         self._watched.pop(group, None)
 
     def _done(self, server: SimServer, group: Group, watched: _Watched, future: Future[Any]) -> None:
-        """On the thread that resolved it."""
+        """Check a completed future. Runs on the thread that resolved it."""
         scheduler = self._cluster.scheduler
         if group.dead:
             return
@@ -141,62 +139,72 @@ class FutureWatch:
         scheduler.undisturbed = before
 
     def _check_success(self, server: SimServer, watched: _Watched) -> None:
-        judge = self._judge
+        checker = self._checker
         command, index = watched.command, watched.future.index
-        entry = judge.committed[index] if 0 < index < len(judge.committed) else None
+        entry = checker.committed[index] if 0 < index < len(checker.committed) else None
         if entry is None or entry.data != command:
-            self._broken("I11", f"{command!r} was answered as entry {index}, which is {entry!r}")
+            self._broken(
+                "I11",
+                f"{command!r} succeeded with index {index}, but the committed entry at that index is "
+                f"{entry!r}",
+            )
             return
-        results = judge.seen(server.id).results
+        results = checker.seen(server.id).results
         if index not in results:
             self._broken(
-                "I11", f"{command!r} was answered, and the FSM of {server.id} never got entry {index}"
+                "I11", f"{command!r} succeeded, but the FSM of {server.id} never applied entry {index}"
             )
         elif results[index] is not watched.value:
-            said = f"{watched.value!r} where its FSM said {results[index]!r}"
-            self._broken("I11", f"{command!r} was answered with {said}")
+            said = f"{watched.value!r}, but the FSM returned {results[index]!r}"
+            self._broken("I11", f"{command!r} succeeded with {said}")
 
     def _check_error(self, server: SimServer, group: Group, watched: _Watched) -> None:
         error = watched.error
         assert error is not None
         if isinstance(error, RaftShutdownError) and error.__cause__ is None and runs(server, group):
-            self._broken("I11", f"{watched.command!r} was told that {server.id} has stopped, and it runs")
+            self._broken(
+                "I11", f"{watched.command!r} failed with RaftShutdownError, but {server.id} is running"
+            )
         if isinstance(error, NotLeaderError) and watched.leads_in and watched.leads_in == leads_in(server):
             self._broken(
                 "I11",
-                f"{watched.command!r} was told that {server.id} does not lead, and it has led term "
-                f"{watched.leads_in} all the time",
+                f"{watched.command!r} failed with NotLeaderError, but {server.id} was the leader of term "
+                f"{watched.leads_in} throughout",
             )
         if isinstance(error, RaftError) and not isinstance(error, _SENSIBLE):
-            self._broken("I11", f"the future of {watched.command!r} failed with {error!r}")
-        judge, index = self._judge, getattr(watched.future, "_index", 0)
-        is_committed = 0 < index < len(judge.committed) and judge.committed[index].data == watched.command
+            self._broken(
+                "I11", f"the future of {watched.command!r} failed with an unexpected error: {error!r}"
+            )
+        checker, index = self._checker, getattr(watched.future, "_index", 0)
+        is_committed = 0 < index < len(checker.committed) and checker.committed[index].data == watched.command
         if is_committed and _says_not_applied(error):
             self._broken(
                 "I11",
-                f"{watched.command!r} failed as not applied, and is committed as entry {index}: {error!r}",
+                f"{watched.command!r} was reported as not applied but is committed as entry {index}: "
+                f"{error!r}",
             )
-        self._judge.scout.future_failed(error)
+        self._checker.scout.future_failed(error)
 
     def _check_unchanged(self, watched: _Watched) -> None:
         error, value = _said(watched.future)
         if error is not watched.error or value is not watched.value:
             before = repr(watched.error or watched.value)
             self._broken(
-                "I11", f"the future of {watched.command!r} said {before} and says {error or value!r} now"
+                "I11",
+                f"the future of {watched.command!r} changed its outcome from {before} to {error or value!r}",
             )
 
 
 def runs(server: SimServer, group: Group) -> bool:
-    """Whether the incarnation ``group`` of the server serves, so that nobody may say that it has stopped."""
+    """Return whether ``group`` is the server's current incarnation and has not shut down."""
     raft = server.raft
     return server.group is group and raft is not None and raft.state is not RaftState.SHUTDOWN
 
 
 def leads_in(server: SimServer) -> int:
-    """The term that the server leads, as it sees it itself; 0 if it does not."""
+    """Return the term in which the server considers itself the leader, or 0 if it does not."""
     if server.raft is None or server.raft._state.role is not RaftState.LEADER:
-        return 0  # a leadership is there a moment before callers are told
+        return 0  # The leadership object exists briefly before the role is published to callers.
     leadership = server.raft._node.context.leadership
     return leadership.term if leadership is not None and leadership.alive else 0
 
@@ -213,7 +221,7 @@ def _said(future: ApplyFuture) -> tuple[BaseException | None, Any]:
 
 
 class Kind(Enum):
-    """The kinds of questions."""
+    """The kinds of API calls other than commands."""
 
     READ = "read"
     LOOK = "look at the state"
@@ -259,244 +267,254 @@ _EXPECTED_RPC_ERRORS: dict[Kind, tuple[type[RaftError], ...]] = {
 
 
 class Asked:
-    """A question, and what was so when it was asked.
+    """An API call, and the state of the cluster when it was made.
 
     Attributes:
-        committed: the highest committed index.
-        applied: up to where its state machine had got.
-        led_in: the latest term in which the server had led.
-        leads_in: the term in which it leads, 0 if it does not.
-        leaders_term: the latest term in which anybody had.
-        terms: of every server's durable ballot.
-        voters: of the configuration in force at the server.
-        is_grown_up: it may stand, as far as its past is concerned.
-        at: when that was.
-        restores: ``Seen.restores`` of the server at the answer.
+        committed: The highest committed index.
+        applied: The server's applied index.
+        last_led_term: The latest term in which the server had been the leader.
+        leader_term: The term that the server was leading, or 0.
+        last_term: The latest term that had a leader.
+        terms: The durable term of every server.
+        voters: The voters in the server's configuration.
+        is_caught_up: Whether the server had no catch-up target that prevented it from campaigning.
+        at: The time of the call.
+        restores: The server's ``ObservedServer.restores`` when the call completed.
     """
 
     def __init__(
-        self, judge: _Checkers, cluster: ClusterView, server: SimServer, kind: Kind, target: str | None
+        self, checker: _Checkers, cluster: ClusterView, server: SimServer, kind: Kind, target: str | None
     ) -> None:
-        seen = judge.seen(server.id)
+        seen = checker.seen(server.id)
         self.server = server
         self.group: Group = server.group
         self.kind = kind
         self.target = target
-        self.committed = len(judge.committed) - 1
+        self.committed = len(checker.committed) - 1
         self.applied = 0 if server.raft is None else server.raft._node.context.fsm.applied_index
         self.led_in = seen.led_in
         self.leads_in = leads_in(server)
-        self.leaders_term = judge.last_term
-        self.terms = {id: judge.seen(id).ballot.term for id in cluster.servers}
+        self.leaders_term = checker.last_term
+        self.terms = {id: checker.seen(id).ballot.term for id in cluster.servers}
         self.voters = [voter.id for voter in seen.disk.members.voters]
         self.is_grown_up = seen.ballot.newborn is None
-        self.at = judge.timekeeper.instant(server.id)
+        self.at = checker.timekeeper.instant(server.id)
         self.is_done = False
         self.restores = 0
         self.future: Future[Any] | None = None
 
 
 class QuestionWatch:
-    """The questions of every incarnation that still runs."""
+    """Checks the API calls of every running incarnation (I11, I13)."""
 
-    def __init__(self, judge: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
-        """``broken`` is told of every promise that does not hold."""
-        self._judge = judge
+    def __init__(self, checker: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
+        self._checker = checker
         self._cluster = cluster
         self._broken = broken
         self._asked: dict[Group, list[Asked]] = {}
-        self._open: dict[Kind, list[Asked]] = {kind: [] for kind in Kind}  # that have no answer yet
+        self._open: dict[Kind, list[Asked]] = {kind: [] for kind in Kind}  # Calls that have not completed.
 
     def asking(self, server: SimServer, kind: Kind, target: str | None = None) -> Asked:
-        """A program is about to ask ``server``."""
-        asked = Asked(self._judge, self._cluster, server, kind, target)
+        """Capture the state of the cluster just before an application calls ``server``."""
+        asked = Asked(self._checker, self._cluster, server, kind, target)
         if kind is Kind.CHANGE and any(one.group is asked.group for one in self._open[kind]):
-            self._judge.scout.reached("two changes at once")
+            self._checker.scout.reached("two changes at once")
         return asked
 
     def asked(self, asked: Asked, future: Future[Any]) -> None:
-        """It was given ``future``."""
+        """Start tracking the future that the call returned."""
         asked.future = future
         self._open[asked.kind].append(asked)
         self._asked.setdefault(asked.group, []).append(asked)
         future.add_done_callback(partial(self._done, asked))
 
     def transfers(self, group: Group) -> list[Asked]:
-        """Those of an incarnation that have no answer yet."""
+        """Return the pending leadership transfers of an incarnation."""
         return [asked for asked in self._open[Kind.TRANSFER] if asked.group is group]
 
     def pending(self, group: Group) -> int:
-        """How many futures of an incarnation are not done."""
+        """Return the number of incomplete futures of an incarnation."""
         return sum(one.future is not None and not one.future.done() for one in self._asked.get(group, ()))
 
     def open(self, group: Group) -> list[str]:
-        """What kinds of questions an incarnation has not answered."""
+        """Return the kind of each pending call of an incarnation."""
         asked = self._asked.get(group, ())
         return [one.kind.value for one in asked if one.future is not None and not one.is_done]
 
     def is_open(self, kind: Kind) -> bool:
-        """Whether a question of that kind has no answer yet, at any server."""
+        """Return whether a call of this kind is pending on any server."""
         return bool(self._open[kind])
 
     def ended(self, group: Group) -> None:
-        """An incarnation is over: nobody looks at its futures any more."""
+        """Stop tracking the calls of a terminated incarnation."""
         self._asked.pop(group, None)
         self._open = {
             kind: [one for one in some if one.group is not group] for kind, some in self._open.items()
         }
 
     def _done(self, asked: Asked, future: Future[Any]) -> None:
-        """On the thread that resolved it."""
+        """Check a completed call. Runs on the thread that resolved its future."""
         scheduler = self._cluster.scheduler
         if asked.group.dead:
             return
         before, scheduler.undisturbed = scheduler.undisturbed, True
-        what = f"{asked.kind.value} of {asked.server.id}"
+        what = f"{asked.kind.value} call on {asked.server.id}"
         if asked.is_done:
             self._broken("I11", f"the future of a {what} called its callbacks twice")
         asked.is_done = True
-        with suppress(ValueError):  # its incarnation is over
+        with suppress(ValueError):  # The incarnation has terminated.
             self._open[asked.kind].remove(asked)
         error = future.exception(0)
-        judge = self._judge
-        asked.restores = judge.seen(asked.server.id).restores
+        checker = self._checker
+        asked.restores = checker.seen(asked.server.id).restores
         if error is not None:
             if not isinstance(error, (*_EXPECTED_RPC_ERRORS[asked.kind], RaftShutdownError)):
-                self._broken("I11", f"a {what} failed with {error!r}")
+                self._broken("I11", f"a {what} failed with an unexpected error: {error!r}")
             if (
                 isinstance(error, RaftShutdownError)
                 and error.__cause__ is None
                 and runs(asked.server, asked.group)
             ):
-                self._broken("I11", f"a {what} was told that the server has stopped, and it runs")
-            self._check_reason(judge, asked, error)
-            judge.scout.question_failed(asked.kind.value, error)
+                self._broken("I11", f"a {what} failed with RaftShutdownError, but the server is running")
+            self._check_reason(checker, asked, error)
+            checker.scout.question_failed(asked.kind.value, error)
         else:
-            self._check_success(judge, asked, future.result(0))
+            self._check_success(checker, asked, future.result(0))
         scheduler.undisturbed = before
 
-    def _check_reason(self, judge: _Checkers, asked: Asked, error: BaseException) -> None:
-        """I11: the server has not said what it must know to be wrong."""
-        id, what = asked.server.id, f"{asked.kind.value} of {asked.server.id}"
+    def _check_reason(self, checker: _Checkers, asked: Asked, error: BaseException) -> None:
+        """Check that the error does not contradict the server's own state (I11)."""
+        id, what = asked.server.id, f"{asked.kind.value} call on {asked.server.id}"
         if (
             isinstance(error, NotLeaderError) and asked.kind is not Kind.RESTORE
-        ):  # those end before the leader does
+        ):  # A restore can fail this way before the leader steps down.
             term = asked.leads_in
             if term and leads_in(asked.server) == term:
                 self._broken(
-                    "I11", f"a {what} was told that it does not lead, and it has led term {term} all the time"
+                    "I11",
+                    f"a {what} failed with NotLeaderError, but the server was the leader of term {term} "
+                    "throughout",
                 )
         index = getattr(asked.future, "_index", 0)
         if asked.kind is Kind.CHANGE and index and isinstance(error, NotAppliedError | ConfigError):
-            self._broken("I11", f"a {what} was refused, and is in its log as entry {index}: {error!r}")
+            self._broken("I11", f"a {what} was rejected but is in the log as entry {index}: {error!r}")
         if asked.kind is Kind.CAMPAIGN and isinstance(error, NotVoterError):
-            seen = judge.seen(id)
+            seen = checker.seen(id)
             if id in asked.voters and seen.disk.members.is_voter(id) and asked.is_grown_up:
-                self._broken("I11", f"a {what} was told that it is no voter, and it is one: {error}")
+                self._broken("I11", f"a {what} failed with NotVoterError, but the server is a voter: {error}")
 
-    def _check_success(self, judge: _Checkers, asked: Asked, value: Any) -> None:
+    def _check_success(self, checker: _Checkers, asked: Asked, value: Any) -> None:
         match asked.kind:
             case Kind.READ:
-                self._check_read(judge, asked, value)
+                self._check_read(checker, asked, value)
             case Kind.LOOK:
-                judge.scout.reached(
+                checker.scout.reached(
                     "state read between two commands"
-                )  # the clients' history says whether truly
+                )  # The linearizability check verifies the result.
             case Kind.VERIFY:
-                self._check_verified(judge, asked)
+                self._check_verified(checker, asked)
             case Kind.TRANSFER:
-                self._check_transfer(judge, asked)
+                self._check_transfer(checker, asked)
             case Kind.CHANGE:
-                judge.check_change(asked.server.id, asked.future)
-                if getattr(asked.future, "index", 0) <= asked.committed:  # no entry has proved that it leads
-                    self._check_verified(judge, asked)
-                judge.scout.reached("change succeeded")
+                checker.check_change(asked.server.id, asked.future)
+                # No new entry proves that the server is the leader.
+                if getattr(asked.future, "index", 0) <= asked.committed:
+                    self._check_verified(checker, asked)
+                checker.scout.reached("change succeeded")
             case Kind.CAMPAIGN:
-                judge.scout.reached("campaign asked for")
+                checker.scout.reached("campaign asked for")
             case Kind.SNAPSHOT:
-                judge.check_snapshot(asked.server.raft, asked.applied, value.index)
+                checker.check_snapshot(asked.server.raft, asked.applied, value.index)
             case Kind.RESTORE:
-                if judge.restores.is_stranded(judge.seen(asked.server.id).disk, judge.committed):
-                    self._broken("I11", f"a {asked.kind.value} of {asked.server.id} succeeded uncommitted")
-                judge.scout.reached("state restored from outside")
+                if checker.restores.is_stranded(checker.seen(asked.server.id).disk, checker.committed):
+                    self._broken(
+                        "I11",
+                        f"a {asked.kind.value} call on {asked.server.id} succeeded, but the restore is not "
+                        "committed",
+                    )
+                checker.scout.reached("state restored from outside")
 
-    def _check_read(self, judge: _Checkers, asked: Asked, index: int) -> None:
-        """I13: it covers all that was committed before the question, and the FSM holds it."""
-        id, seen = asked.server.id, judge.seen(asked.server.id)
+    def _check_read(self, checker: _Checkers, asked: Asked, index: int) -> None:
+        """Check that the read index covers all entries committed before the call and has been applied (I13)."""
+        id, seen = asked.server.id, checker.seen(asked.server.id)
         if index < asked.committed:
             self._broken(
                 "I13",
-                f"{id} may read at entry {index}, and {asked.committed} was committed before it was asked",
+                f"{id} returned read index {index}, but entry {asked.committed} was committed before the "
+                "call",
             )
-        if index >= len(judge.committed):
-            self._broken("I13", f"{id} may read at entry {index}, which is not committed")
+        if index >= len(checker.committed):
+            self._broken("I13", f"{id} returned read index {index}, which is not committed")
         raft = asked.server.raft
-        applied = 0 if raft is None else raft.applied_index  # the state machine may not have got it yet
-        if judge.restores.is_stranded(seen.disk, judge.committed, applied):
-            self._broken("I13", f"{id} may read from a snapshot from outside that is not committed")
-        # On any other thread the answer may be older than the FSM's last one.
+        applied = 0 if raft is None else raft.applied_index  # The FSM may not have restored the snapshot yet.
+        if checker.restores.is_stranded(seen.disk, checker.committed, applied):
+            self._broken("I13", f"{id} allowed a read from a user restore that is not committed")
+        # On any other thread, the read may have been decided before the FSM's latest command.
         is_fsm = self._cluster.scheduler.current.name.endswith("-fsm")
         if is_fsm and (seen.trial_waited or seen.snapshot_waited > applied):
             self._broken(
-                "I13", f"{id} may read, and has long known that its FSM is about to get another state"
+                "I13", f"{id} allowed a read although its FSM was already due to restore another state"
             )
-        for log in judge.committed[seen.applied + 1 : index + 1]:
+        for log in checker.committed[seen.applied + 1 : index + 1]:
             if log.type is LogType.COMMAND:
-                self._broken("I13", f"{id} may read at entry {index}, and its FSM has not got {log.index}")
+                self._broken(
+                    "I13", f"{id} returned read index {index}, but its FSM has not applied entry {log.index}"
+                )
                 break
         if seen.role is RaftState.LEADER:
-            judge.scout.reached("read on a leader")
+            checker.scout.reached("read on a leader")
         elif seen.disk.members.is_voter(id):
-            judge.scout.reached("read on a follower")
+            checker.scout.reached("read on a follower")
         else:
-            judge.scout.reached("read on a server without a vote")
-        if judge.last_term > asked.leaders_term:
-            judge.scout.reached("read through an election")
+            checker.scout.reached("read on a server without a vote")
+        if checker.last_term > asked.leaders_term:
+            checker.scout.reached("read through an election")
 
-    def _check_verified(self, judge: _Checkers, asked: Asked) -> None:
-        """I13: at some instant after the question a majority of its voters had not left its term.
+    def _check_verified(self, checker: _Checkers, asked: Asked) -> None:
+        """Check that a quorum had not moved past the leader's term at some point after the call (I13).
 
-        Terms only grow, so the instant of the question is the best one.
+        Terms only increase, so it is enough to check the time of the call.
         """
-        seen = judge.seen(asked.server.id)
+        seen = checker.seen(asked.server.id)
         term = seen.led_in
         now = [voter.id for voter in seen.disk.members.voters]
         for voters in (asked.voters, now):
             if 2 * sum(asked.terms.get(voter, 0) <= term for voter in voters) > len(voters):
-                judge.scout.reached("leadership verified")
+                checker.scout.reached("leadership verified")
                 return
         self._broken(
             "I13",
-            f"{asked.server.id} is said to lead term {term} after a question before which most of {now} had left "
-            f"it: {asked.terms}",
+            f"{asked.server.id} was confirmed as the leader of term {term}, but no majority of {now} was "
+            f"still in that term at the time of the call: {asked.terms}",
         )
 
-    def _check_transfer(self, judge: _Checkers, asked: Asked) -> None:
-        """The target has led a later term than the server did when it was asked."""
+    def _check_transfer(self, checker: _Checkers, asked: Asked) -> None:
+        """Check that the target of a successful transfer became the leader of a later term."""
         id = asked.server.id
-        later = [judge.leader_of(term) for term in range(asked.led_in + 1, judge.last_term + 1)]
+        later = [checker.leader_of(term) for term in range(asked.led_in + 1, checker.last_term + 1)]
         if not any(
             leader is not None and leader in (asked.target or leader,) and leader != id for leader in later
         ):
             self._broken(
                 "transfer",
-                f"{id} says that it has handed over to {asked.target or 'somebody'}; later leaders were {later}",
+                f"{id} reported a successful leadership transfer to {asked.target or 'another server'}, but "
+                f"the later leaders were {later}",
             )
-        judge.scout.reached("transfer succeeded")
+        checker.scout.reached("transfer succeeded")
 
 
 class Outcome:
-    """What became of one command.
+    """The outcome of one command.
 
     Attributes:
-        error: None once it succeeded; TimeoutError while there is no answer.
-        index: the log index of a command that succeeded.
-        certain: False if it may be applied later although there is an error.
-        asked_at: the instant at which ``apply`` was called.
-        answered_at: the instant at which its future was done.
-        gave_up: the caller stopped waiting before that.
-        in_haste: the caller waited for less than a healthy cluster may need.
-        has_raised: ``error`` is what the state machine answered.
+        error: None if the command succeeded, or ``TimeoutError`` while there is no result.
+        index: The log index of a successful command.
+        certain: False if the command may still be applied despite the error.
+        asked_at: The time at which ``apply`` was called.
+        answered_at: The time at which the future completed.
+        gave_up: Whether the caller stopped waiting before the future completed.
+        in_haste: Whether the caller's timeout was shorter than a healthy cluster may need.
+        has_raised: Whether ``error`` was raised by the state machine.
     """
 
     def __init__(self, command: bytes | Log, in_haste: bool = False) -> None:
@@ -512,7 +530,7 @@ class Outcome:
         self.has_raised = False
 
     def fail(self, error: BaseException) -> None:
-        """Note ``error``, and whether it leaves the outcome open."""
+        """Record ``error`` and whether it leaves the outcome unknown."""
         self.error = error
         self.certain = _is_certain(error)
 
@@ -524,4 +542,4 @@ def _is_certain(error: BaseException) -> bool:
         return not error.has_applied
     if isinstance(error, RaftShutdownError):
         return not error.outcome_unknown
-    return not isinstance(error, RaftError | TimeoutError)  # others are the FSM's answer
+    return not isinstance(error, RaftError | TimeoutError)  # Any other exception is the FSM's result.

@@ -1,70 +1,41 @@
-"""What Raft promises, checked while a simulated cluster runs.
+"""Checks Raft's invariants while a simulated cluster runs.
 
-The judge watches from outside: every change of a disk at the moment when it becomes durable,
-every message at the moment when it is sent, every command that an FSM was given, every future, and
-what a server publishes, at the first point where another thread could see it.  Each check
-costs the same however long the run is.
+``InvariantChecker`` observes every disk write when it becomes durable, every message when it is sent, every
+command that an FSM applies and every future. It also observes the state that a server publishes, at the first
+point where another thread could read it. The cost of a check does not grow with the length of the run.
 
-| id  | promise                                                    | source                 |
-|-----|------------------------------------------------------------|------------------------|
-| I1  | at most one leader in a term, whom a majority voted for    | §5.2 Election Safety   |
-| I2  | a leader only appends, and sends nothing but its own log   | §5.3 Leader Append-Only|
-| I3  | equal index and term: equal logs up to there               | §5.3 Log Matching      |
-| I4  | a leader holds every entry committed before                | §5.4 Leader Completeness|
-| I5  | an FSM gets what is committed, in order, each entry once   | §5.4.3 State Machine Safety |
-|     | and answers the same on every server                       | §2                     |
-|     | who asks for a snapshot gets all that was applied before   | §7                     |
-| I6  | leaders commit what is durable on a majority and on their own disk, up to an entry of their term | §5.4.2 |
-| I7  | terms, commit and applied index do not go back; one vote in a term | Figure 2       |
-|     | what was acknowledged in a term is not dropped in it       | §5.3                   |
-| I8  | what a server says, and what it goes by, is durable before | Figure 2, persistent state |
-| I9  | applied <= committed <= log end; the log has no gap        | Figure 2               |
-| I10 | a configuration entry follows a committed one, and changes one voter at most | dissertation §4.1 |
-|     | who stands for election or leads goes by the latest one in its log | §4.1 |
-|     | a leader proposes one only after it has committed an entry of its term | §4.1, erratum |
-|     | a change is made only upon the configuration that it names | hashicorp/raft, prevIndex |
-| I11 | a future is done once, and whoever waits for it is woken   | §8                     |
-|     | a success names the command's entry and has the FSM's answer | §8                   |
-|     | what was refused is never committed, and a change that succeeded is | §8            |
-|     | no leader says that it does not lead, and no voter that it may not stand |        |
-| I12 | after shutdown no thread and no future is left             | docs/design/threads.md |
-| I13 | a read index covers what was committed before the question, and the FSM has it | dissertation §6.4 |
-|     | a leader is confirmed only if a majority had not left its term before the question | §6.4 |
-| I14 | once the faults end: a leader, equal states, new commands succeed | §5.2, §9.3      |
-|     | a majority that nothing disturbs has a leader who commits, also before | §5.2       |
-| transfer | it succeeds only if the target leads                  | dissertation §3.10     |
-| lease | a leader that no majority answers steps down in time     | dissertation §6.2      |
-| campaign | a follower that hears from nobody stands for election | §5.2                   |
-| latency | with nothing wrong, things take a few round trips      | no wake-up is lost     |
-| rest | when nothing is under way, logs are short, counters 0, and questions answered | |
-| office | a leader who could not hand over stays             | dissertation §3.10     |
-|     | nobody stands while it hears a leader, and nobody follows who was cut off or removed | §4.2.3 |
-|     | nobody begins a term without pre-votes or its leader's order | dissertation §9.6    |
-| start | after a crash a server starts, from its newest snapshot, and finishes what was begun | |
-| log | no error is logged that nothing explains                   |                        |
-| stopped | a server stops by itself only for what was done to it  |                        |
+A ``Violation`` carries one of the IDs below. docs/design/simulator.md states each invariant in full.
 
-Clients' histories are checked for linearizability besides (linearizability.py).  Here is who tells the parts what
-happens; what each checks:
+| ID       | Invariant                                                       | Source                      |
+|----------|-----------------------------------------------------------------|-----------------------------|
+| I1       | Each term has at most one leader, elected by a quorum.          | §5.2 Election Safety        |
+| I2       | A leader only appends to its log and sends only that log.       | §5.3 Leader Append-Only     |
+| I3       | Logs that share an entry are identical up to that entry.        | §5.3 Log Matching           |
+| I4       | A leader has every previously committed entry.                  | §5.4 Leader Completeness    |
+| I5       | FSMs apply committed entries once, in order, with equal output. | §5.4.3 State Machine Safety |
+| I6       | A leader commits up to an entry of its term that a quorum has.  | §5.4.2                      |
+| I7       | Terms and indexes never decrease. A server votes once per term. | Figure 2                    |
+| I8       | State is durable before a server reports it or acts on it.      | Figure 2                    |
+| I9       | applied <= committed <= last index, and the log has no gaps.    | Figure 2                    |
+| I10      | Membership changes one voter at a time, from a committed state. | Dissertation §4.1           |
+| I11      | A future completes once, correctly, and wakes its waiters.      | §8                          |
+| I12      | No thread or pending future remains after shutdown.             | docs/design/threads.md      |
+| I13      | A read covers everything committed before the request.          | Dissertation §6.4           |
+| I14      | A healthy quorum elects a leader and commits new commands.      | §5.2, §9.3                  |
+| I15      | Servers with foreign logs exchange no entries or votes.         |                             |
+| transfer | A leadership transfer succeeds only if the target is elected.   | Dissertation §3.10          |
+| lease    | A leader that cannot reach a quorum steps down in time.         | Dissertation §6.2           |
+| campaign | A follower without a leader starts an election.                 | §5.2                        |
+| latency  | Without faults, operations finish within a few round trips.     |                             |
+| rest     | An idle cluster has compacted logs and no pending work.         |                             |
+| office   | No server disrupts a healthy leader with a needless election.   | Dissertation §4.2.3, §9.6   |
+| start    | A crashed server restarts and completes interrupted work.       |                             |
+| log      | No error is logged without a cause.                             |                             |
+| stopped  | A server stops itself only because of an injected fault.        |                             |
 
-| module                             | watches                                                       |
-|------------------------------------|---------------------------------------------------------------|
-| office_watch.py, vote_watch.py     | who leads and commits; whom to vote for                       |
-| candidacies.py                     | who may begin a term                                          |
-| disk_watch.py, log_watch.py        | logs and ballots on disks; snapshots                          |
-| message_watch.py                   | what servers say                                              |
-| fsm_watch.py, restore_watch.py     | state machines; snapshots from outside                        |
-| future_watch.py, question_watch.py | what callers are answered                                     |
-| member_watch.py, stranger_watch.py | changes of members; servers with another cluster's log        |
-| punctuality.py, exercises.py       | what must happen in time                                      |
-| crowds.py, offices.py              | many who ask at once; who leads while all is well             |
-| at_rest.py, survival.py            | a cluster at rest, and one without a minority                 |
-| availability.py                    | whether a majority gets on while faults strike the others     |
-| aftermath.py, electable.py         | what follows an episode; who can elect a leader               |
-| ends.py, end_checks.py             | the end of a server, and of a run (I14, I5 and I12 once more) |
-
-What the judge knows is in known.py and seen.py.  What runs have reached is counted by the names in coverage.py and
-crash_windows.py.
+The other modules in this package implement the checks, and state.py holds the observations that they share.
+linearizability.py checks client histories at the end of a run. Checks that have to drive the cluster are in
+``pyraft.testing.liveness``.
 """
 
 from __future__ import annotations
@@ -102,29 +73,30 @@ from .timing import Timekeeper
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
-_WAKES_WITHIN = 0.5  # virtual seconds from a future's end until its waiter runs
+_WAKES_WITHIN = 0.5  # Virtual seconds from the completion of a future until its waiter runs.
 
 
 def _undisturbed(method: Callable[[Judge, T, *Args], None]) -> Callable[[Judge, T, *Args], None]:
-    """``method``, in one step even where the simulation switches between lines of production code.
+    """Make an observer method atomic, even if the simulation preempts threads between lines.
 
-    Not for a server that has another log: the promises are about the cluster's.
+    Events from a server with a foreign log go to ``ForeignLogChecker`` instead, because the other invariants
+    apply only to the cluster's own log. Both this decorator and that checker identify events by method name.
     """
     about_all = method.__name__ in ("renewed", "disk_wiped", "answered")
     untraced = unseen(method)
 
     @wraps(method)
-    def call(judge: Judge, whom: T, /, *args: *Args) -> None:
-        if judge.strangers.here and not about_all and judge.strangers.is_one(_name_of(whom)):
-            judge.strangers.look(method.__name__, (whom, *args), judge.known.logs)
+    def call(checker: Judge, whom: T, /, *args: *Args) -> None:
+        if checker.strangers.here and not about_all and checker.strangers.is_one(_name_of(whom)):
+            checker.strangers.look(method.__name__, (whom, *args), checker.known.logs)
             return
-        scheduler = judge._cluster.scheduler
+        scheduler = checker._cluster.scheduler
         before, scheduler.undisturbed = scheduler.undisturbed, True
         try:
             if scheduler.lines is None:
-                method(judge, whom, *args)
+                method(checker, whom, *args)
             else:
-                untraced(judge, whom, *args)
+                untraced(checker, whom, *args)
         finally:
             scheduler.undisturbed = before
 
@@ -132,22 +104,21 @@ def _undisturbed(method: Callable[[Judge, T, *Args], None]) -> Callable[[Judge, 
 
 
 def _name_of(server: object) -> str:
-    """The id of a server that is given as such, by its id or by its address."""
+    """Return the server ID for a ``SimServer``, a server ID or an address."""
     return server.split(":")[0] if isinstance(server, str) else getattr(server, "id", "")
 
 
 class Judge:
-    """Watches a cluster.  A violation stops the simulation.
+    """The observer that dispatches simulation events to the checkers. A violation stops the simulation.
 
     Attributes:
-        known: what it has seen so far, for all its parts.
-        calm_since: from this instant on nothing is wrong any more, so commands must succeed.
-        scout: counts the situations that were reached.
-        futures: of commands, that were given to callers.
-        questions: the futures of all else.
-        restores: the snapshots from outside.
-        roster: who counts on which server.
-        offices, disks, messages, machines, ends: watch what their modules say.
+        observed: The observations so far, shared by all checkers.
+        healthy_since: The time from which the cluster is fault-free, so that commands must succeed.
+        coverage_observer: Counts the situations that the run reaches.
+        futures: Checks the futures of commands.
+        api_calls: Checks the futures of all other API calls.
+        restores: Tracks user restores.
+        voter_sets: Reports which configurations include a server.
     """
 
     def __init__(self, cluster: ClusterView) -> None:
@@ -173,7 +144,7 @@ class Judge:
 
     @property
     def committed(self) -> list[Log]:
-        """Every committed entry, by index; the first writer wins."""
+        """The committed entries, by index. The first entry committed at an index is kept."""
         return self.known.committed
 
     @property
@@ -183,68 +154,73 @@ class Judge:
 
     @property
     def coverage(self) -> Coverage:
-        """How often each situation was reached."""
+        """The number of times that each situation was reached."""
         return self.scout.coverage
 
     def seen(self, server: str) -> Seen:
-        """What is known of the server."""
+        """Return the observed state of a server."""
         return self.known.seen(server)
 
-    # -- members -----------------------------------------------------------------------------------
+    # -- membership --------------------------------------------------------------------------------
 
     @property
     def members(self) -> Configuration:
-        """The latest committed configuration; the bootstrap's before any is committed."""
+        """The latest committed configuration, or the bootstrap configuration if none is committed."""
         return self.member_watch.members
 
     @property
     def member_watch(self) -> MemberWatch:
-        """Knows the configurations."""
+        """The membership checker, created on first use."""
         if self._member_watch is None:
             self._member_watch = MemberWatch(self._cluster.configuration, self.broken, self.scout.reached)
         return self._member_watch
 
     def leader_of(self, term: int) -> str | None:
-        """Who led that term, None if nobody did."""
+        """Return the ID of the leader of ``term``, or None if the term had no leader."""
         return self.known.leaders.get(term)
 
     def check_change(self, server: str, future: Any) -> None:
-        """I10, I11: a change of members succeeded, so its configuration is committed."""
+        """Check that the configuration of a successful membership change is committed (I11)."""
         if future.index not in self.member_watch.before:
             self.broken(
-                "I11", f"{server} says that configuration {future.index} is in force: it is not committed"
+                "I11",
+                f"{server} reported that configuration {future.index} is in effect, but it is not committed",
             )
 
     def check_follows(self, change: int, upon: int) -> None:
-        """I10: the change at the index ``change`` was asked for only if that at ``upon`` was still in force."""
+        """Check that the conditional change at index ``change`` directly follows its ``prev_index`` (I10)."""
         before = self.member_watch.before[change]
         if before != upon:
             self.broken(
-                "I10", f"change {change} was to be made upon configuration {upon}, and {before} was in force"
+                "I10",
+                f"membership change {change} required configuration {upon}, but configuration {before} "
+                "was in effect",
             )
 
     def check_snapshot(self, raft: Raft, applied: int, index: int) -> None:
-        """I5: who asks for a snapshot gets all that was applied before."""
+        """Check that a requested snapshot covers everything applied before the request (I5)."""
         if index < applied:
             self.broken(
-                "I5", f"{raft} was asked for a snapshot at entry {applied}, and its snapshot ends at {index}"
+                "I5",
+                f"{raft} had applied entry {applied} when a snapshot was requested, but the snapshot "
+                f"ends at {index}",
             )
 
-    # -- lives and deaths --------------------------------------------------------------------------
+    # -- server lifecycle --------------------------------------------------------------------------
 
     @_undisturbed
     def starting(self, server: SimServer) -> None:
-        """A new incarnation begins."""
+        """Record that a new incarnation of the server is starting."""
         self.known.seen(server.id).begin()
         self.timekeeper.sign_of_life(server.id)
 
     @_undisturbed
     def started(self, server: SimServer, raft: Raft) -> None:
-        """It has read its disk."""
+        """Check the state that the server loaded from its disk."""
         self.ends.check_started(server, raft)
 
     def watch(self, server: SimServer, group: Group, raft: Raft) -> None:
-        """Look at what an incarnation publishes whenever one of its threads could be switched out."""
+        """Observe an incarnation's published state at every point where one of its threads can be preempted."""
         state: NodeState = raft._state
         role: RaftState | None = None
         ballot: Ballot | None = None
@@ -264,7 +240,7 @@ class Judge:
 
     @_undisturbed
     def crashing(self, server: SimServer) -> None:
-        """An incarnation is about to die."""
+        """Run the final checks for an incarnation that is about to crash."""
         self.ends.check_failure(server)
         self.futures.ended(server.group)
         self.questions.ended(server.group)
@@ -272,22 +248,23 @@ class Judge:
         self.timekeeper.died(server)
 
     def stopping(self, server: SimServer) -> None:
-        """An incarnation is asked to end in good order."""
+        """Record that an incarnation is about to shut down gracefully."""
         self.scout.stopping(self.known.seen(server.id), self.futures.pending(server.group))
 
     def damaged(self, server: str) -> None:
-        """A record on the server's disk is not what it was."""
+        """Record that a fault corrupted a record on the server's disk."""
         self.known.seen(server).is_damaged = True
 
     def holds_its_past(self, server: SimServer) -> bool:
-        """Whether everything that the server ever promised is on its disk, or made up for."""
+        """Return whether the server's durable state is intact, or it has caught up after losing its disk."""
         seen = self.known.seen(server.id)
         return not seen.is_damaged and seen.ballot.newborn is None and seen.ballot.term > 0
 
     def is_lost(self, server: SimServer) -> bool:
-        """Whether it has lost its past, or stands on a snapshot from outside that may never be committed.
+        """Return whether the server has lost durable state or depends on an uncommitted user restore.
 
-        With one such voter among three all the others are needed, so operators risk no other one.
+        With one such voter out of three, the cluster needs both other voters, so the simulated operator must
+        not risk another disk.
         """
         seen = self.known.seen(server.id)
         newborn = seen.ballot.newborn
@@ -296,13 +273,13 @@ class Judge:
         return seen.is_damaged or has_no_past or self.restores.is_stranded(seen.disk, self.known.committed)
 
     def may_lose_one(self) -> bool:
-        """Whether operators may risk a disk: no server is lost, and none may become so by a restore."""
+        """Return whether a disk can safely be lost: no server is lost and no user restore is in flight."""
         is_any_lost = any(self.is_lost(server) for server in self._cluster.servers.values())
         return not is_any_lost and not self.questions.is_open(Kind.RESTORE)
 
     @_undisturbed
     def disk_wiped(self, server: str) -> None:
-        """Its disk is empty now; what it held still counts as having been on a majority."""
+        """Record that a server's disk was erased. Its former entries still count toward past quorums."""
         former = self.known.seen(server).disk
         self.known.servers[server] = Seen()
         self.known.servers[server].former = former
@@ -310,7 +287,7 @@ class Judge:
 
     @_undisturbed
     def renewed(self, server: str) -> None:
-        """A server that is no member has a new disk: what it held before does not count any more."""
+        """Record that a non-member received an empty disk. Its former entries no longer count."""
         self.strangers.leaves(server)
         self.known.servers[server] = Seen()
         self.known.servers[server].came_at = len(self.known.committed) - 1
@@ -318,70 +295,70 @@ class Judge:
 
     @_undisturbed
     def recovering(self, server: SimServer, configuration: Configuration) -> None:
-        """All others are lost for good: what ``server`` holds is all there is, and is committed from now on.
+        """Record a disaster recovery from ``server``, whose entire log counts as committed from now on.
 
-        It holds what was committed before, or this is no story to judge.
+        All other servers are permanently lost. The survivor must hold every entry that was committed before.
         """
         seen = self.known.seen(server.id)
         logs, last = seen.logs, len(seen.logs) - 1
         for log in self.known.committed:
             if log.index > last or logs[log.index].term != log.term:
                 self.broken(
-                    "I4", f"{server.id} has the longest log, and lacks entry {log.index}, which is committed"
+                    "I4", f"{server.id} has the longest log but is missing committed entry {log.index}"
                 )
         for log in logs[len(self.known.committed) :]:
             self.offices.is_committed(server.id, log, seen.ballot.term)
         self.member_watch.recovered(configuration, last)
         self.snapshot_watch.recovered(last, configuration)
         seen.disk.go_by(configuration, last)
-        # What the others had done in other terms, nobody will hear of any more.
+        # The terms and votes of the lost servers can no longer affect the cluster.
         self.known.begin_terms()
 
-    # -- disks, state machines and messages: see their modules -------------------------------------
+    # -- disks, state machines and messages --------------------------------------------------------
 
     @_undisturbed
     def disk_changed(self, server: str, transaction: Transaction) -> None:
-        """I2, I3, I7, I9: the log and the ballot on a disk have changed."""
+        """Check a durable change to a server's log or hard state (I2, I3, I7, I9)."""
         self.disks.changed(server, transaction)
 
     @_undisturbed
     def snapshot_kept(self, server: str, stored: StoredSnapshot) -> None:
-        """I5, I9: a snapshot is durable."""
+        """Check a snapshot that has become durable (I5, I9)."""
         self.disks.snapshot_kept(server, stored)
 
     @_undisturbed
     def applying(self, server: SimServer, log: Log) -> None:
-        """I9: an FSM is about to be given ``log``: nobody may believe that it has it."""
+        """Check that ``log`` is not reported as applied before the FSM receives it (I9)."""
         self.machines.applying(server, log)
 
     @_undisturbed
     def applied(self, server: SimServer, log: Log, result: Any) -> None:
-        """I5: an FSM was given ``log`` and answered ``result``."""
+        """Check that the FSM was allowed to apply ``log`` and that ``result`` matches other servers (I5)."""
         self.machines.applied(server, log, result)
 
     @_undisturbed
     def restoring(self, server: SimServer, meta: SnapshotMeta) -> None:
-        """I9: an FSM is about to get the state of a snapshot: nobody may believe that it has it."""
+        """Check that a snapshot is not reported as applied before the FSM restores it (I9)."""
         self.machines.restoring(server, meta)
 
     @_undisturbed
     def restored(self, server: SimServer, meta: SnapshotMeta) -> None:
-        """I5: an FSM has the state of a snapshot."""
+        """Check a snapshot that the FSM has restored (I5)."""
         self.machines.restored(server, meta)
 
     @_undisturbed
     def tried_out(self, server: SimServer, meta: SnapshotMeta | None) -> None:
-        """An FSM has the state of a snapshot from outside that is none yet; or (None, or its place) its own again."""
+        """Record that the FSM loaded a staged user restore, or rolled it back."""
         self.machines.tried_out(server, meta)
 
     @_undisturbed
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
-        """I1, I2, I3, I6, I8: a server speaks."""
+        """Check an outgoing request (I1, I2, I3, I6, I8)."""
         self.messages.request_sent(src, dst, request)
 
     @_undisturbed
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        """I8: what an answer promises must be on disk."""
+        """Check that everything a response acknowledges is durable (I8)."""
         self.messages.response_sent(src, dst, request, response)
 
     # -- callers -----------------------------------------------------------------------------------
@@ -390,43 +367,45 @@ class Judge:
     def asked(
         self, server: SimServer, group: Group, command: bytes, future: ApplyFuture, led_in: int | None = None
     ) -> None:
-        """A caller was given ``future``.
+        """Start tracking the future that ``apply`` returned for ``command``.
 
         Args:
-            led_in: what ``leads_in`` said before the call, for callers in whose middle a server may be elected.
+            led_in: The result of ``leader_term`` before the call. Pass it if the server may be elected during
+                the call.
         """
         self.futures.made(server, group, command, future, led_in)
 
     @_undisturbed
     def woken(self, server: SimServer, outcome: Outcome, waited_since: float) -> None:
-        """I11: a caller that waited goes on."""
+        """Check that a waiting caller was woken promptly after its future completed (I11)."""
         done_at = outcome.answered_at
         if not done_at:
             return
         if self.timekeeper.could_act_for(server.id, max(done_at, waited_since)) > _WAKES_WITHIN:
             self.broken(
                 "I11",
-                f"who waited for {outcome.command!r} on {server.id} was not woken when it was done at {done_at:.6f}",
+                f"the caller waiting for {outcome.command!r} on {server.id} was not woken when the future "
+                f"completed at {done_at:.6f}",
             )
 
     @_undisturbed
     def answered(self, outcome: Outcome) -> None:
-        """I14: a client goes on, with an answer or without."""
+        """Check that a client's command did not time out on a healthy cluster (I14)."""
         if outcome.in_haste or outcome.asked_at < self.calm_since:
             return
         if type(outcome.error) in (TimeoutError, EnqueueTimeoutError):
-            self.broken("I14", f"nothing is wrong, but {outcome.command!r} got no answer: {outcome.error}")
+            self.broken("I14", f"{outcome.command!r} timed out on a healthy cluster: {outcome.error}")
 
     def not_applied(self, command: bytes) -> None:
-        """A client was told that its command, which nobody sends twice, is in nobody's log."""
+        """Record that a command was reported as not applied. Commands are unique, so it must never commit."""
         self.known.refused[command] = None
         if command in self.known.places:
             self.broken(
-                "I11", f"{command!r} was refused, and is committed as entry {self.known.places[command]}"
+                "I11", f"{command!r} was rejected but is committed as entry {self.known.places[command]}"
             )
 
     def in_doubt(self, command: bytes) -> None:
-        """A client was told that nobody knows about its command."""
+        """Record that a command's outcome was reported as unknown."""
         self.known.open[command] = None
 
     def logged_error(
@@ -443,19 +422,21 @@ class Judge:
             or (unknown_leader is not None and self._is_about_unknown_leader(*unknown_leader))
             or (stuck_thread is not None and self._is_about_held_thread(stuck_thread))
         ):
-            self.broken("log", f"an error was logged: {text}")
+            self.broken("log", f"unexpected error in the log: {text}")
 
     def _is_about_held_thread(self, name: str) -> bool:
-        """A fault may hold a thread for longer than a shutdown waits for it."""
+        """Return whether a fault is delaying the named thread, which can outlast the shutdown timeout."""
         return any([task.is_held and task.name == name for task in self._cluster.scheduler.tasks()])
 
     def _is_about_unknown_leader(self, server: str, leader: str) -> bool:
-        """To who hears another leader, one that its own log does not name is like another cluster's.
+        """Return whether ``leader`` is absent from the latest configuration in the log of ``server``.
 
-        It may have been removed and speak late, or have been added without the other's knowledge.
+        A server that already follows another leader treats such a leader as foreign. That is expected if the
+        leader was removed and its message is late, or if the server has not yet learned that the leader was
+        added.
         """
         return self.seen(server).disk.members.find(leader) is None
 
-    def broken(self, promise: str, what: str) -> None:
-        """A promise does not hold: end the simulation."""
-        self._cluster.scheduler.fail(Violation(promise, what))
+    def broken(self, invariant: str, what: str) -> None:
+        """Report a violated invariant and stop the simulation."""
+        self._cluster.scheduler.fail(Violation(invariant, what))

@@ -1,13 +1,9 @@
-"""Could one copy of the data, doing one thing at a time, have given these answers?
+"""Checks client histories for linearizability.
 
-``check_linearizable`` searches for an order of the operations that respects real time and in
-which a sequential model gives every answer that was seen.  The search is Wing and Gong's with
-Lowe's memory of what was tried, one key at a time, because each key's history must be
-linearizable by itself (Herlihy and Wing 1990; Lowe 2017).
-
-Whether what the clients of a run saw can be explained.
-
-What a restore from outside did to the keys of a ``KvFsm``, for whoever checks what clients saw.
+``check_linearizable`` searches for an order of the operations that respects real time and in which a
+sequential model produces every observed output. It uses the algorithm of Wing and Gong with Lowe's
+memoization. Keys are checked separately, because a history is linearizable if and only if the history of each
+key is (Herlihy and Wing 1990; Lowe 2017).
 """
 
 from __future__ import annotations
@@ -15,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from ...errors import ConfigError
 from ..sim.arguments import check_count
@@ -25,14 +21,16 @@ from ..sim_kv import KvModel
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One call of one client.
+    """One operation in a client history.
 
     Attributes:
-        key: what it is about; operations on different keys do not touch each other.
-        call: the instant at which it was sent.
-        returned: the instant of the answer; infinity if there was none, so that it may have
-            happened at any time since, or never.
-        output: the answer, an exception if that was raised; ignored if there was none.
+        client: The name of the client.
+        key: The key that the operation accesses. Operations on different keys are independent.
+        input: The value to pass to ``Model.step``.
+        output: The result, or the exception that was raised. Ignored if the operation never returned.
+        call: The time at which the operation was invoked.
+        returned: The time at which the operation returned. Infinity means that it never returned, so it may
+            have taken effect at any time after ``call``, or not at all.
     """
 
     client: str
@@ -44,31 +42,31 @@ class Operation:
 
 
 class Model(Protocol):
-    """What one key does when nothing happens at the same time.  States must be hashable."""
+    """The sequential specification of a single key. States must be hashable."""
 
     def initial(self) -> Hashable:
-        """The state before the first operation."""
+        """Return the state before the first operation."""
 
     def step(self, state: Any, input: Any, /) -> tuple[Hashable, Any]:
-        """(the next state, the answer: an exception if it is one that is raised)."""
+        """Return the next state and the output. If the operation raises, the output is the exception."""
 
 
 class Undecided(Exception):
-    """The search took more than its budget: shorten the history or use more keys."""
+    """The search exceeded its budget. Shorten the history or spread it over more keys."""
 
 
 @dataclass(frozen=True, slots=True)
 class NotLinearizable:
-    """A key whose operations no order explains."""
+    """A key whose operations are not linearizable."""
 
     key: Hashable
     operations: Sequence[Operation]
 
     def __str__(self) -> str:
-        lines = [f"no order explains what clients saw of key {self.key!r}:"]
+        lines = [f"the history of key {self.key!r} is not linearizable:"]
         for operation in sorted(self.operations, key=lambda o: o.call):
             returned = f"{operation.returned:.6f} -> {operation.output!r}"
-            end = "no answer" if operation.returned == inf else returned
+            end = "no response" if operation.returned == inf else returned
             lines.append(f"  {operation.client}: {operation.input!r} at {operation.call:.6f}, {end}")
         return "\n".join(lines)
 
@@ -76,13 +74,20 @@ class NotLinearizable:
 def check_linearizable(
     history: Iterable[Operation], model: Model, budget: int = 2_000_000
 ) -> NotLinearizable | None:
-    """None if ``history`` is linearizable, otherwise the first key that is not.
+    """Check whether a history is linearizable.
 
-    Leave out operations that certainly did not happen, and reads without an answer.
+    Args:
+        history: The operations to check. Omit operations that certainly had no effect and reads that never
+            returned.
+        model: The sequential specification of one key.
+        budget: The maximum number of search steps for each key.
+
+    Returns:
+        None if the history is linearizable. Otherwise, the first key that is not, with its operations.
 
     Raises:
-        ConfigError: the arguments make no sense.
-        Undecided: a key took more than ``budget`` steps.
+        ConfigError: If an argument is invalid.
+        Undecided: If a key needs more than ``budget`` steps.
     """
     operations_seen = _checked_history(history)
     _check_model(model)
@@ -98,11 +103,13 @@ def check_linearizable(
 
 def _checked_history(history: Any) -> list[Operation]:
     if not isinstance(history, Iterable):
-        raise ConfigError(f"history={history!r} is not a list of Operation: pass for example cluster.history")
+        raise ConfigError(
+            f"history must be an iterable of Operation, such as cluster.history, got {history!r}"
+        )
     operations = list(history)
     for number, operation in enumerate(operations):
         if not isinstance(operation, Operation):
-            raise ConfigError(f"history[{number}]={operation!r} is not an Operation")
+            raise ConfigError(f"history[{number}] must be an Operation, got {operation!r}")
         if not operation.call <= operation.returned:
             raise ConfigError(f"history[{number}]={operation!r} returned before it was called")
     return operations
@@ -110,20 +117,20 @@ def _checked_history(history: Any) -> list[Operation]:
 
 def _check_model(model: Any) -> None:
     if isinstance(model, type):
-        raise ConfigError(f"model={model!r} is a class: pass an instance")
+        raise ConfigError(f"model must be an instance, got the class {model!r}")
     for method in ("initial", "step"):
         if not callable(getattr(model, method, None)):
-            raise ConfigError(f"model={model!r} has no {method}(): see pyraft.testing.Model")
+            raise ConfigError(f"model must implement {method}(), got {model!r}; see pyraft.testing.Model")
 
 
 class _Node:
-    """A call or a return in the list of what is not yet ordered."""
+    """A call or return event in the linked list of operations that are not yet linearized."""
 
     __slots__ = ("match", "next", "number", "previous")
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.match: _Node | None = None  # of a call: its return
+        self.match: _Node | None = None  # For a call, the matching return.
         self.previous: _Node | None = None
         self.next: _Node | None = None
 
@@ -138,7 +145,7 @@ class _Search:
         self._link()
 
     def _link(self) -> None:
-        """Calls and returns as one list in order of time; of equal instants calls come first."""
+        """Link all calls and returns in time order. At equal times, calls come first."""
         moments: list[tuple[float, int, int]] = []
         for number, operation in enumerate(self._operations):
             moments.append((operation.call, 0, number))
@@ -155,13 +162,13 @@ class _Search:
             tail = node
 
     def succeeds(self) -> bool:
-        """Whether an order exists.
+        """Return whether a linearization exists.
 
         Raises:
-            Undecided: the budget is used up.
+            Undecided: If the budget is exhausted.
         """
         state: Any = self._model.initial()
-        done = 0  # a bit for each operation that has its place in the order
+        done = 0  # A bit mask of the linearized operations.
         answered_left = self._must_return
         tried: set[tuple[int, Any]] = set()
         chosen: list[tuple[_Node, Any]] = []
@@ -169,7 +176,9 @@ class _Search:
         while answered_left:
             self._budget -= 1
             if self._budget < 0:
-                raise Undecided(f"{len(self._operations)} operations of one key took too many steps")
+                raise Undecided(
+                    f"the search budget was exhausted on a key with {len(self._operations)} operations"
+                )
             if entry is not None and entry.match is not None:
                 operation = self._operations[entry.number]
                 next_state, output = self._model.step(state, operation.input)
@@ -186,7 +195,7 @@ class _Search:
                         continue
                 entry = entry.next
                 continue
-            if not chosen:  # an answer that nothing before it explains
+            if not chosen:  # No operation is left to backtrack over.
                 return False
             entry, state = chosen.pop()
             done &= ~(1 << entry.number)
@@ -197,14 +206,14 @@ class _Search:
 
 
 def _is_same(expected: Any, seen: Any) -> bool:
-    """Whether the model explains that answer.  Exceptions are the same if they say the same."""
+    """Return whether the outputs match. Exceptions match if their types and arguments are equal."""
     if expected == seen:
         return True
     return isinstance(seen, Exception) and type(expected) is type(seen) and expected.args == seen.args
 
 
 def _lift(call: _Node) -> None:
-    """Take a call and its return out of the list."""
+    """Unlink a call and its return from the list."""
     for node in (call, call.match):
         assert node is not None and node.previous is not None
         node.previous.next = node.next
@@ -213,7 +222,7 @@ def _lift(call: _Node) -> None:
 
 
 def _unlift(call: _Node) -> None:
-    """Put them back."""
+    """Undo ``_lift``."""
     for node in (call.match, call):
         assert node is not None and node.previous is not None
         node.previous.next = node
@@ -221,15 +230,13 @@ def _unlift(call: _Node) -> None:
             node.next.previous = node
 
 
-if TYPE_CHECKING:
-    pass
-
-
 def check_histories(history: Sequence[Operation], restores: Sequence[Restored]) -> None:
-    """Check each key for linearizability; where too many outcomes are unknown, as much as can be decided.
+    """Check a ``KvFsm`` history for linearizability, including the effects of user restores.
+
+    If a key has too many unknown outcomes for the search to finish, only a prefix of its history is checked.
 
     Raises:
-        Violation: no order explains it.
+        Violation: If the history is not linearizable.
     """
     by_key: dict[Hashable, list[Operation]] = {}
     for operation in history:
@@ -244,7 +251,8 @@ def _check_beginning(operations: list[Operation]) -> NotLinearizable | None:
     try:
         return check_linearizable(operations, KvModel(), budget=1_000_000)
     except Undecided:
-        # What had begun by an instant is a history, too; what had not ended may end any time.
+        # Retry with the operations invoked before the median call time, which also form a valid history.
+        # Writes that were still in flight at that time may take effect at any later time.
         until = sorted(operation.call for operation in operations)[len(operations) // 2]
         begun = [operation for operation in operations if operation.call < until]
         ended = [operation for operation in begun if operation.returned <= until]
@@ -254,11 +262,12 @@ def _check_beginning(operations: list[Operation]) -> NotLinearizable | None:
 
 
 class Restored(NamedTuple):
-    """A restore that has happened, or may have.
+    """A user restore that took effect or may have.
 
     Attributes:
-        data: the state of a ``KvFsm``; empty for others.
-        returned: the instant of the answer, infinity if there was none.
+        data: The restored state of a ``KvFsm``. Empty for other state machines.
+        call: The time at which the restore was requested.
+        returned: The time at which it returned, or infinity if it never did.
     """
 
     data: dict[str, str]
@@ -266,5 +275,5 @@ class Restored(NamedTuple):
     returned: float
 
     def operation(self, key: str) -> Operation:
-        """What it does to one key."""
+        """Return the effect of the restore on ``key`` as an operation."""
         return Operation("restore", key, ("restore", self.data.get(key)), None, self.call, self.returned)

@@ -1,8 +1,6 @@
-"""Who is a member, as the committed configurations say, and whether each change of them may be made.
+"""Checks membership changes and the isolation of servers with foreign logs.
 
-Servers that hold another log than the cluster: what they say and do is judged apart.
-
-Who counts on which server, by what is committed and by what is in anybody's log.
+``VoterSets`` also tells faults and liveness checks which configurations still include a server.
 """
 
 from __future__ import annotations
@@ -31,71 +29,78 @@ from .state import ClusterView, Seen
 
 
 class MemberWatch:
-    """Knows the latest committed configuration.
+    """Tracks the committed configuration and checks every membership change (I10).
 
     Attributes:
-        members: that configuration.
-        index: of its entry, 0 before the bootstrap's is committed.
-        before: for the index of each committed configuration, that of the one before it.
+        members: The latest committed configuration.
+        index: The log index of that configuration, or 0 until the bootstrap configuration is committed.
+        previous_index: The index of the preceding configuration, by index of each committed configuration.
     """
 
     def __init__(
         self, members: Configuration, broken: Callable[[str, str], None], reached: Callable[[str], None]
     ) -> None:
-        """``members``: the bootstrap's; ``broken`` is told of every promise that does not hold."""
+        """Start from the bootstrap configuration ``members``."""
         self.members = members
         self.index = 0
         self._broken = broken
         self._reached = reached
         self.before: dict[int, int] = {}
-        self._gone: dict[str, None] = {}  # who was removed, and is no member now
+        self._gone: dict[str, None] = {}  # Servers that were removed and have not been added again.
 
     def stored(self, server: str, seen: Seen, log: Log, committed: list[Log]) -> list[Server]:
-        """I10: ``log`` is a configuration, about to be durable at ``server``; return the voters that it adds.
+        """Check a configuration entry that ``server`` is storing, and return the voters that it adds.
 
-        The one before it is committed; a leader proposes one only after it has committed an entry
-        of its own term; it differs from the one before by at most one voter (§4.1).
+        The previous configuration must be committed, a leader must already have committed an entry of its own
+        term, and at most one voter may change (§4.1).
         """
         for index in range(len(seen.logs) - 1, len(committed) - 1, -1):
             if seen.logs[index].type is LogType.CONFIGURATION:
-                self._broken("I10", f"{server} stores configuration {log.index} before {index} is committed")
+                self._broken(
+                    "I10",
+                    f"{server} stored configuration {log.index} before configuration {index} was committed",
+                )
         if seen.role is RaftState.LEADER and seen.logs[seen.commit].term != seen.led_in:
             self._broken(
                 "I10",
-                f"{server} proposes configuration {log.index} in term {seen.led_in}, and has committed no entry of it",
+                f"{server} proposed configuration {log.index} before committing an entry of its term "
+                f"{seen.led_in}",
             )
         try:
             after = decode_configuration(log.data)
         except CorruptStoreError:
-            return []  # the server is to complain about that
+            return []  # The server itself must report this.
         before = seen.disk.members
         joined = [voter for voter in after.voters if not before.is_voter(voter.id)]
         left = [voter for voter in before.voters if not after.is_voter(voter.id)]
         if before.servers and len(joined) + len(left) > 1:
             changed = ", ".join(voter.id for voter in (*joined, *left))
-            self._broken("I10", f"{server} stores configuration {log.index}, which changes {changed} at once")
+            self._broken(
+                "I10",
+                f"{server} stored configuration {log.index}, which changes several voters at once: {changed}",
+            )
         return joined
 
     def stands(self, server: str, seen: Seen, configuration: Configuration) -> None:
-        """I10: a server that begins to stand for election, or to lead, goes by the latest in its log."""
+        """Check that a new candidate or leader uses the latest configuration in its log (I10)."""
         if configuration != seen.disk.members:
             self._broken(
                 "I10",
-                f"{server} goes by {configuration}, and its log says {seen.disk.members} since "
-                f"entry {seen.disk.members_index}",
+                f"{server} is using {configuration}, but the latest configuration in its log is "
+                f"{seen.disk.members} at entry {seen.disk.members_index}",
             )
 
     def dropped(self, logs: list[Log]) -> None:
-        """A server drops ``logs``, which are not committed."""
+        """Record that a server truncated the uncommitted entries ``logs``."""
         if any(log.type is LogType.CONFIGURATION for log in logs):
             self._reached("configuration rolled back")
 
     def recovered(self, configuration: Configuration, index: int) -> None:
-        """An operator puts ``configuration`` in force behind the entry at ``index``."""
+        """Record that a disaster recovery put ``configuration`` into effect after the entry at ``index``."""
         self.members, self.index = configuration, index
 
     def committed(self, leader: str, log: Log) -> None:
-        """A leader has committed ``log``."""
+        """Record that a leader committed ``log``."""
         if log.type is not LogType.CONFIGURATION:
             return
         try:
@@ -110,7 +115,7 @@ class MemberWatch:
             self._tell(leader, before, after)
 
     def _tell(self, leader: str, before: Configuration, after: Configuration) -> None:
-        """Count what kind of change it was."""
+        """Count the kind of membership change for coverage."""
         for server in before.servers:
             now = after.find(server.id)
             if now is None:
@@ -135,10 +140,10 @@ class MemberWatch:
 
 
 class StrangerWatch:
-    """I15: logs that are not one log never meet.
+    """Checks that a server with a foreign log never exchanges entries or votes with the cluster (I15).
 
     Attributes:
-        here: up to which entry each one's log is the cluster's.
+        shared_prefix: For each server with a foreign log, the last index that it shares with the cluster.
     """
 
     def __init__(self, broken: Callable[[str, str], None], reached: Callable[[str], None]) -> None:
@@ -146,29 +151,31 @@ class StrangerWatch:
         self._reached = reached
         self.here: dict[str, int] = {}
         self._agreed: set[tuple[str, str, int]] = set()
-        """Who took an entry that both have, from whom, in which term."""
+        """The (follower, leader, term) triples for which an entry in the shared prefix was accepted."""
         self._were_there = False
 
     def comes(self, server: str, same: int = 0) -> None:
-        """``server`` has another log from now on, in which the first ``same`` entries are the cluster's."""
+        """Record that ``server`` now has a foreign log, whose first ``same`` entries match the cluster's."""
         self.here[server] = same
         self._were_there = True
 
     def leaves(self, server: str) -> None:
-        """``server`` has an empty disk."""
+        """Record that the disk of ``server`` was erased."""
         self.here.pop(server, None)
 
     def is_one(self, server: str) -> bool:
         return server in self.here
 
     def expects(self, error: str) -> bool:
-        """Whether a logged error is about one of them."""
+        """Return whether a logged error is explained by a foreign log."""
         return self._were_there and ADVICE in error
 
     def look(
         self, what: str, args: tuple[Any, ...], known: Mapping[tuple[int, int], tuple[bytes, int]]
     ) -> None:
-        """One of them did ``what``, as the judge calls it."""
+        """Check an event from a server with a foreign log, identified by its ``InvariantChecker`` method
+        name.
+        """
         if what == "disk_changed":
             self._disk_changed(args[0], args[1], known)
         elif what == "response_sent":
@@ -177,13 +184,13 @@ class StrangerWatch:
     def _disk_changed(
         self, server: str, transaction: Transaction, known: Mapping[tuple[int, int], tuple[bytes, int]]
     ) -> None:
-        """Nothing of the cluster's log may get there."""
+        """Check that the server stores no entry from the cluster's log."""
         for log in transaction.logs:
             if _is_known(log, known):
-                self._broken("I15", f"{server} has another log, and takes {log!r} of the cluster's")
+                self._broken("I15", f"{server} has a foreign log but stored the cluster's entry {log!r}")
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        """Nothing that depends on the log may be granted from one side to the other."""
+        """Check that no entries, snapshots or votes are accepted between a foreign server and the cluster."""
         if not self.here:
             return
         src, dst = src.split(":")[0], dst.split(":")[0]
@@ -192,12 +199,17 @@ class StrangerWatch:
         if isinstance(response, AppendEntriesResponse | InstallSnapshotResponse):
             self._reached("another log refused" if response.foreign else "another log asked")
             if response.success and not self._may_agree(src, dst, request):
-                self._broken("I15", f"{src} accepts {request} of {dst}, and they have two logs")
+                self._broken(
+                    "I15",
+                    f"{src} accepted {request} from {dst}, although their logs are foreign to each other",
+                )
         elif isinstance(response, RequestVoteResponse | RequestPreVoteResponse) and response.granted:
-            self._broken("I15", f"{src} votes for {dst}, and they have two logs")
+            self._broken("I15", f"{src} voted for {dst}, although their logs are foreign to each other")
 
     def _may_agree(self, src: str, dst: str, request: AnyRequest) -> bool:
-        """Whether all that ``request`` names is the same in both logs: its receiver cannot know better yet."""
+        """Return whether ``request`` refers only to the shared prefix, so its receiver cannot detect a
+        mismatch.
+        """
         if not isinstance(request, AppendEntriesRequest):
             return False
         pair = (src, dst, request.term)
@@ -211,7 +223,10 @@ class StrangerWatch:
 
 
 def _last_mark(heartbeat: AppendEntriesRequest) -> int:
-    """How far it tells of its leader's log, which is as that was when the first one was sent; 0: not at all."""
+    """Return the highest index among a heartbeat's log checkpoints, or 0 if it has none.
+
+    The checkpoints describe the leader's log at the time of its first heartbeat.
+    """
     lineage = decode_lineage(heartbeat.lineage)
     return 0 if lineage is None else max((mark.entry for mark in lineage.marks), default=0)
 
@@ -222,35 +237,34 @@ def _is_known(log: Log, known: Mapping[tuple[int, int], tuple[bytes, int]]) -> b
 
 
 class Roster:
-    """Answers questions about members; it judges nothing."""
+    """Queries over the committed configuration and the configurations in every server's log."""
 
     def __init__(
         self, cluster: ClusterView, seen: Mapping[str, Seen], watch: Callable[[], MemberWatch]
     ) -> None:
-        """``watch`` knows the committed configuration, ``seen`` what is on each server's disk."""
         self._cluster = cluster
         self._seen = seen
         self._watch = watch
 
     @property
     def members(self) -> Configuration:
-        """The latest committed configuration; the bootstrap's before any is committed."""
+        """The latest committed configuration, or the bootstrap configuration if none is committed."""
         return self._watch().members
 
     def member_servers(self) -> list[SimServer]:
-        """The servers of the latest committed configuration."""
+        """Return the servers in the latest committed configuration."""
         return [server for server in self._cluster.servers.values() if self.members.find(server.id)]
 
     def is_counted_on(self, id: str) -> bool:
-        """Whether the server is a member by the committed configuration, or by one in anybody's log."""
+        """Return whether the server is in the committed configuration or in the latest one of any log."""
         logs = [self._seen[other].disk for other in self._seen]
         return self.members.find(id) is not None or any(log.members.find(id) is not None for log in logs)
 
     def sought_at(self, id: str, address: str) -> str:
-        """Where the others look for a server that is at ``address``.
+        """Return the address at which other servers expect the server, or ``address`` if none lists it.
 
-        If they disagree, what counts is where the one looks who can win whatever the others do:
-        of those who have a vote by their own log the one whose log is the latest.
+        If configurations disagree, the voter with the most up-to-date log takes precedence, because it can
+        win an election regardless of what the others do.
         """
         logs = {other: seen.disk for other, seen in self._seen.items() if seen.ballot.newborn is None}
         voters = [log for other, log in logs.items() if log.members.is_voter(other)]
@@ -262,11 +276,11 @@ class Roster:
         return next((server.address for server in found if server is not None), address)
 
     def is_forgotten(self, id: str) -> bool:
-        """Whether everybody who may yet stand for election knows that the server is no member, and nobody is adding it.
+        """Return whether every possible candidate knows of the server's removal and no leader is adding it.
 
-        Only then may its disk be replaced: a server that lags would take the votes of the empty
-        disks of all that were removed meanwhile, and a majority of its old configuration knows nothing.
-        And a leader that brings it up to date, to add it, counts it for what it has acknowledged.
+        Only then is it safe to replace its disk. Otherwise a lagging server could win an election under its
+        old configuration with the votes of removed servers whose disks are empty. A leader that is catching
+        the server up would also still count the entries that it acknowledged.
         """
         if self.members.find(id) is not None:
             return False
@@ -280,12 +294,15 @@ class Roster:
         )
 
     def _may_stand(self, id: str) -> bool:
-        """By its own log; one that gave its vote back stands until it knows that to be committed (§4.2.2)."""
+        """Return whether the server may campaign according to its own log.
+
+        A demoted voter may campaign until it knows that its demotion is committed (§4.2.2).
+        """
         seen = self._seen[id]
         return seen.disk.members.is_voter(id) or seen.disk.members_index > seen.commit
 
     def has_left(self, server: SimServer) -> bool:
-        """Whether the server was removed and has shut down, without a failure."""
+        """Return whether the server was removed and has shut down without a failure."""
         raft = server.raft
         if raft is None or not server.is_up or raft.state is not RaftState.SHUTDOWN:
             return False

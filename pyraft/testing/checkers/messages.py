@@ -1,4 +1,4 @@
-"""What servers say to each other: their own log, and what is on their disk."""
+"""Checks that every message agrees with its sender's log and durable state."""
 
 from __future__ import annotations
 
@@ -41,20 +41,19 @@ class _Checkers(Observations, Protocol):
 
 
 class MessageWatch:
-    """I1 to I3, I6, I8 and I10, of messages."""
+    """Checks every request and response when it is sent (I1 to I3, I6 and I8 to I10)."""
 
     def __init__(
-        self, judge: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
+        self, checker: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
     ) -> None:
-        """``broken`` is told of every promise that does not hold."""
-        self._judge = judge
+        self._checker = checker
         self._cluster = cluster
         self._known = known
         self._broken = broken
         self.refusals = Refusals()
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
-        """I1, I2, I3, I6, I8: a server speaks."""
+        """Check an outgoing request (I1, I2, I3, I6, I8)."""
         server = self._at(src)
         seen = self._known.seen(server.id)
         if isinstance(request, AppendEntriesRequest):
@@ -62,25 +61,27 @@ class MessageWatch:
         elif isinstance(request, InstallSnapshotRequest):
             if self._known.leaders.get(request.term) != server.id:
                 self._broken(
-                    "I1", f"{server.id} sends a snapshot in term {request.term}, which it does not lead"
+                    "I1",
+                    f"{server.id} sent a snapshot in term {request.term} but is not the leader of that term",
                 )
         elif isinstance(request, RequestVoteRequest):
             ballot = seen.ballot
             if ballot.term < request.term or (ballot.term == request.term and ballot.voted_for != server.id):
                 self._broken(
-                    "I8", f"{server.id} asks for votes in term {request.term}, but its disk says {ballot}"
+                    "I8",
+                    f"{server.id} requested votes in term {request.term}, but its durable state is {ballot}",
                 )
-            self._judge.candidacies.check_request(server.id, request)
-        self._judge.scout.request_sent(src, dst, seen, request)
+            self._checker.candidacies.check_request(server.id, request)
+        self._checker.scout.request_sent(src, dst, seen, request)
         peer = self._cluster.servers.get(dst.split(":")[0])
-        if peer is not None:  # an operator may have named a wrong address
-            self._judge.timekeeper.request_sent(server, peer, request)
+        if peer is not None:  # An operator may have configured a wrong address.
+            self._checker.timekeeper.request_sent(server, peer, request)
             if isinstance(request, AppendEntriesRequest):
                 self._check_match(server, peer.id, request)
-        self._judge.timekeeper.tick()
+        self._checker.timekeeper.tick()
 
     def _check_match(self, server: SimServer, peer: str, request: AppendEntriesRequest) -> None:
-        """I6: what a leader counts a peer for is, or was, on its disk."""
+        """Check that the entry at a peer's match index is, or was, on that peer's disk (I6)."""
         session = server.sessions.get(peer)
         reign, held = self._known.reigns.get(request.term), self._known.seen(peer)
         if session is None or reign is None or held.ballot.term > request.term:
@@ -92,7 +93,8 @@ class MessageWatch:
             if index < len(logs) and (not index or reign.holds(index, logs[index].term)):
                 return
         self._broken(
-            "I6", f"{server.id} counts {peer} up to entry {index}, and its disk ends at {len(held.logs) - 1}"
+            "I6",
+            f"{server.id} has match index {index} for {peer}, whose durable log ends at {len(held.logs) - 1}",
         )
 
     def _entries_sent(self, server: SimServer, seen: Seen, request: AppendEntriesRequest) -> None:
@@ -104,60 +106,74 @@ class MessageWatch:
         )
         reign = self._known.reigns.get(term)
         if reign is None or reign.leader != server.id:
-            self._broken("I1", f"{server.id} sends entries of term {term}, which it does not lead")
+            self._broken("I1", f"{server.id} sent entries in term {term} but is not the leader of that term")
             return
         last, last_term = prev + len(entries), entries[-1].term if entries else before
         if (prev and not reign.holds(prev, before)) or (last and not reign.holds(last, last_term)):
             self._broken(
-                "I2", f"{server.id} sends entries {prev}..{last} that its log of term {term} has not got"
+                "I2", f"{server.id} sent entries {prev}..{last}, which are not in its log for term {term}"
             )
         for index, log in enumerate(entries, prev + 1):
             if log.index != index:
-                self._broken("I9", f"{server.id} sends entry {log.index} where {index} should be")
-            self._judge.disks.check_known(server, log, before)
+                self._broken("I9", f"{server.id} sent entry {log.index} in place of entry {index}")
+            self._checker.disks.check_known(server, log, before)
             before = log.term
         if request.leader_commit_index > min(seen.commit, last):
             self._broken(
                 "I6",
-                f"{server.id} sends the commit index {request.leader_commit_index} with entries up to {last}, and has "
-                f"committed {seen.commit}",
+                f"{server.id} sent commit index {request.leader_commit_index} with entries up to {last}, "
+                f"while its own commit index is {seen.commit}",
             )
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        """I8: what an answer promises must be on disk."""
-        self._judge.strangers.response_sent(src, dst, request, response)
+        """Check that everything a response acknowledges is durable (I8)."""
+        self._checker.strangers.response_sent(src, dst, request, response)
         server = self._at(src)
         seen = self._known.seen(server.id)
-        self._judge.scout.response_sent(src, dst, seen, request, response)
+        self._checker.scout.response_sent(src, dst, seen, request, response)
         if isinstance(response, RequestVoteResponse) and isinstance(request, RequestVoteRequest):
             candidate, ballot = request.header.id, seen.ballot
             holds = ballot.term == request.term and ballot.voted_for == candidate
-            # A vote may be answered late, after the voter has moved on to a later term.
+            # The response may be sent late, after the voter has moved to a later term.
             if response.granted and not holds and ballot.term <= request.term:
-                self._broken("I8", f"{server.id} grants {candidate} term {request.term}; disk: {ballot}")
+                self._broken(
+                    "I8",
+                    f"{server.id} granted {candidate} a vote in term {request.term}, but its durable state "
+                    f"is {ballot}",
+                )
             if response.granted and seen.role is RaftState.LEADER and seen.led_in >= request.term:
-                self._broken("I8", f"{server.id} leads term {seen.led_in} and votes for {candidate}")
+                self._broken(
+                    "I8", f"{server.id} voted for {candidate} while it was the leader of term {seen.led_in}"
+                )
         self._vote_answered(server, seen, request, response)
         if isinstance(request, TimeoutNowRequest) and isinstance(response, TimeoutNowResponse):
             term = seen.ballot.term
-            self._judge.candidacies.ordered(server.id, term + 1)
+            self._checker.candidacies.ordered(server.id, term + 1)
             if request.term < term:
                 self._broken(
-                    "office", f"{server.id}, in term {term}, obeys an order to stand of term {request.term}"
+                    "office",
+                    f"{server.id} accepted a TimeoutNow request from term {request.term} in term {term}",
                 )
         if isinstance(response, AppendEntriesResponse) and isinstance(request, AppendEntriesRequest):
             self.refusals.heard_leader(self._cluster.now, server.id, request.header.id)
             if response.term > seen.ballot.term:
-                self._broken("I8", f"{server.id} answers in term {response.term}; disk: {seen.ballot}")
+                self._broken(
+                    "I8",
+                    f"{server.id} responded in term {response.term}, but its durable state is {seen.ballot}",
+                )
             if response.success:
                 self._acknowledged(server, seen, request, response)
         if isinstance(response, InstallSnapshotResponse) and isinstance(request, InstallSnapshotRequest):
-            if response.success:  # one that is refused may be durable all the same, and nobody stands on it
-                self._judge.disks.may_stand_on_snapshot(server, seen, request.last_log_index)
+            if response.success:  # A rejected snapshot may also be durable, but the log is not based on it.
+                self._checker.disks.may_stand_on_snapshot(server, seen, request.last_log_index)
             holds = seen.holds(request.last_log_index, request.last_log_term)
             if response.success and not holds and seen.ballot.term <= request.term:
-                self._broken("I8", f"{server.id} says that it has the snapshot of {request.last_log_index}")
-        self._judge.timekeeper.response_sent(server.id, dst.split(":")[0], request, response)
+                self._broken(
+                    "I8",
+                    f"{server.id} acknowledged the snapshot at entry {request.last_log_index}, which is not "
+                    "durable",
+                )
+        self._checker.timekeeper.response_sent(server.id, dst.split(":")[0], request, response)
 
     def _vote_answered(
         self, server: SimServer, seen: Seen, request: AnyRequest, response: AnyResponse
@@ -168,16 +184,16 @@ class MessageWatch:
             self.refusals.answered(self._cluster.now, server.id, seen, request, response)
         if isinstance(response, RequestVoteResponse | RequestPreVoteResponse) and response.granted:
             is_over = request.term in self._known.reigns or request.term < seen.ballot.term
-            self._judge.vote_watch.granted(server.id, seen, request, is_over)
+            self._checker.vote_watch.granted(server.id, seen, request, is_over)
             if isinstance(request, RequestPreVoteRequest):
-                self._judge.candidacies.pre_vote_granted(server.id, request.header.id, request.term)
+                self._checker.candidacies.pre_vote_granted(server.id, request.header.id, request.term)
 
     def _acknowledged(
         self, server: SimServer, seen: Seen, request: AppendEntriesRequest, response: AppendEntriesResponse
     ) -> None:
         if response.term != request.term:
             self._broken(
-                "I8", f"{server.id} accepts a request of term {request.term} in term {response.term}"
+                "I8", f"{server.id} accepted a request from term {request.term} in term {response.term}"
             )
         last, entries = request.prev_log_entry + len(request.entries), request.entries
         last_term = entries[-1].term if entries else request.prev_log_term
@@ -185,15 +201,16 @@ class MessageWatch:
         if not holds and seen.ballot.term <= request.term:
             self._broken(
                 "I8",
-                f"{server.id} acknowledged entry {last} of term {last_term}, and its disk ends at "
+                f"{server.id} acknowledged entry {last} of term {last_term}, but its durable log ends at "
                 f"{len(seen.logs) - 1} with terms {[log.term for log in seen.logs[-3:]]}",
             )
-        if not request.is_heartbeat and server.raft is not None:  # it is the main thread that answers
+        if not request.is_heartbeat and server.raft is not None:  # The main thread sends this response.
             goes_by = server.raft._state.configurations.latest_index
             if goes_by != seen.disk.members_index:
                 self._broken(
                     "I10",
-                    f"{server.id} goes by configuration {goes_by}, and its log says {seen.disk.members_index}",
+                    f"{server.id} is using configuration {goes_by}, but the latest configuration in its log "
+                    f"is {seen.disk.members_index}",
                 )
         if entries:
             seen.acked = max(seen.acked, (request.term, last))

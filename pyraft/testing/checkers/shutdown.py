@@ -1,7 +1,4 @@
-"""How servers end: without a failure that nothing explains, and leaving nothing behind.
-
-Turns lines that pyraft logs as errors, and that nothing explains, into failures.
-"""
+"""Checks that servers start and stop cleanly, and that they log no unexplained errors."""
 
 from __future__ import annotations
 
@@ -20,8 +17,8 @@ from .coverage import Scout
 from .futures import FutureWatch, QuestionWatch
 from .state import ClusterView, Known, Observations
 
-_ENDS_WITHIN = 0.05  # virtual seconds
-_HELD_AT_MOST = 60.0  # virtual seconds for which threads that are held now and then may outlast their server
+_ENDS_WITHIN = 0.05  # Virtual seconds.
+_HELD_AT_MOST = 60.0  # Virtual seconds by which repeatedly delayed threads may outlive their server.
 
 
 class _Checkers(Observations, Protocol):
@@ -33,24 +30,23 @@ class _Checkers(Observations, Protocol):
 
 
 class Ends:
-    """I11 and I12, of an incarnation that is over."""
+    """Checks that an incarnation starts correctly, stops only for a valid reason and leaks nothing (I12)."""
 
     def __init__(
-        self, judge: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
+        self, checker: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
     ) -> None:
-        """``broken`` is told of every promise that does not hold."""
-        self._judge = judge
+        self._checker = checker
         self._cluster = cluster
         self._known = known
         self._broken = broken
 
     def check_failure(self, server: SimServer) -> None:
-        """A server may stop by itself only because of what was done to it."""
+        """Check that an injected fault explains why the server stopped itself, if it did."""
         failure = server.raft.failure if server.raft is not None else None
         if failure is None:
             return
         seen = self._known.seen(server.id)
-        self._judge.scout.stopped_by_itself(failure, seen.gave_up_stranded)
+        self._checker.scout.stopped_by_itself(failure, seen.gave_up_stranded)
         if isinstance(failure, FSMFailedError):
             return
         if isinstance(failure, CorruptStoreError):
@@ -58,46 +54,50 @@ class Ends:
                 return
         elif isinstance(failure, StorageError):
             return
-        violation = Violation("stopped", f"{server.id} stopped by itself: {failure!r}")
+        violation = Violation("stopped", f"{server.id} stopped itself unexpectedly: {failure!r}")
         violation.__cause__ = failure
         self._cluster.scheduler.fail(violation)
 
     def check_refusal(self, server: SimServer, error: Exception) -> None:
-        """A server may refuse to start only because of what was done to its disk: a crash is no reason."""
-        if isinstance(error, FSMFailedError) or self._judge.is_lost(server):
+        """Check that a disk or FSM fault explains why the server failed to start. A crash alone does not."""
+        if isinstance(error, FSMFailedError) or self._checker.is_lost(server):
             return
-        violation = Violation("start", f"{server.id} cannot start after a crash: {error!r}")
+        violation = Violation("start", f"{server.id} failed to start after a crash: {error!r}")
         violation.__cause__ = error
         self._cluster.scheduler.fail(violation)
 
     def check_started(self, server: SimServer, raft: Raft) -> None:
-        """A start goes on from the newest snapshot, unless that is damaged or the log went on in a later term."""
+        """Check that the server started from its newest snapshot.
+
+        An older snapshot is allowed if the disk is corrupt or the log continues in a later term.
+        """
         seen, stands_on = self._known.seen(server.id), raft._state.log.snapshot.index
         newest = seen.disk.snapshot
         if newest is None or seen.is_damaged or newest.term < seen.logs[-1].term:
             return
         if newest.index > stands_on:
             self._broken(
-                "start", f"{server.id} has a snapshot of entry {newest.index}, and starts from {stands_on}"
+                "start",
+                f"{server.id} has a snapshot at entry {newest.index} but started from entry {stands_on}",
             )
 
     def check_stopped(self, server: SimServer, group: Group) -> None:
-        """I12: an incarnation that was shut down has left nothing behind.
+        """Check that an incarnation left no threads or pending futures after its shutdown (I12).
 
         Raises:
-            Violation: it has.
+            Violation: If any remain.
         """
-        # The network's own threads end by themselves, some milliseconds later where lines take time.
+        # Network threads exit on their own, a few milliseconds later under line preemption.
         since = self._cluster.now
         while self._has_leftovers(group) and self._cluster.now < self._ends_by(group, since):
             self._cluster.scheduler.sleep(0.001)
         left = self.leftovers(group)
         if left is not None:
             raise Violation("I12", f"the shutdown of {server.id} left {left}")
-        self._judge.futures.check(group)
+        self._checker.futures.check(group)
 
     def _ends_by(self, group: Group, since: float) -> float:
-        """When the threads that it has must have ended, if none of them is held up once more."""
+        """Return the time by which the incarnation's threads must exit, unless one is delayed again."""
         now, instants = self._cluster.now, [since]
         for task in self._cluster.scheduler.tasks(group):
             if task.is_ours:
@@ -105,29 +105,29 @@ class Ends:
         return min(max(instants), since + _HELD_AT_MOST) + _ENDS_WITHIN
 
     def leftovers(self, group: Group) -> str | None:
-        """What an incarnation that has ended still has: threads of its own, futures that are not done."""
+        """Describe the internal threads or pending futures that an incarnation left, or return None."""
         if not self._has_leftovers(group):
             return None
         tasks = self._threads_left(group)
         if tasks:
             return "threads:\n" + "\n".join(f"{task.name}\n{task.stack()}" for task in tasks)
-        return f"{self._futures_left(group)} futures"
+        return f"{self._futures_left(group)} pending futures"
 
     def _has_leftovers(self, group: Group) -> bool:
         return not group.dead and bool(self._threads_left(group) or self._futures_left(group))
 
     def _threads_left(self, group: Group) -> list[SimTask]:
-        # Callers may come at any time; what they wait for is judged by their futures.
+        # Application threads may call in at any time. They are checked through their futures.
         return [task for task in self._cluster.scheduler.tasks(group) if task.is_ours]
 
     def _futures_left(self, group: Group) -> int:
-        return self._judge.futures.pending(group) + self._judge.questions.pending(group)
+        return self._checker.futures.pending(group) + self._checker.questions.pending(group)
 
 
 class ErrorLog(logging.Handler):
-    """Sees what simulated servers log while it is installed.
+    """A logging handler that reports the errors logged by simulated servers.
 
-    What a server says about its own end is explained by its ``failure``, which is judged by itself.
+    Errors about a server's own failure are skipped, because ``ShutdownChecker`` checks ``Raft.failure``.
     """
 
     def __init__(
@@ -138,11 +138,11 @@ class ErrorLog(logging.Handler):
         self._report = report
 
     def install(self) -> None:
-        """Begin to listen."""
+        """Attach this handler to the ``pyraft`` logger."""
         logging.getLogger("pyraft").addHandler(self)
 
     def remove(self) -> None:
-        """Stop it."""
+        """Detach this handler from the ``pyraft`` logger."""
         logging.getLogger("pyraft").removeHandler(self)
 
     def emit(self, record: logging.LogRecord) -> None:

@@ -1,21 +1,13 @@
-"""What the judge has seen of the cluster so far; it judges nothing.
+"""The observed state of a simulated cluster, shared by all checkers.
 
-What the judge knows of each server and each leadership; it judges nothing.
+The module also checks durable snapshots and defines crash windows. A crash window is the interval between two
+related durable steps of a server. After a crash in a window, the next startup must either complete or
+disregard the first step, and only runs that crash there test this. A window counts as hit when a process dies
+with the first step durable and the second in flight, and the second step is lost.
 
-What is known of one server's disk: its log, also where a snapshot stands for it, and its members.
-
-The log is kept whole here even where the server has dropped a prefix: what a snapshot covers
-is committed, and so known.
-
-The durable steps of a server that belong together, and whether runs stop between each two of them.
-
-After a crash between two steps a start has to finish what the first one began, or to go on as if it had never been;
-nobody knows that it does unless runs stop there.  A window counts as hit when a process died with its first step
-durable, and its second one under way and not there afterwards.
-
-A simulated disk takes each step whole.  What is inside a step on a real one, the tests of the stores cut apart at
-every call: the journal's sectors and its way into LMDB (tests/unit/logstore/test_journal.py, test_lmdb_store.py), and a
-snapshot's files, its rename and the flush of its folder (tests/unit/snapshots/test_file_store_crashes.py).
+Each step is atomic on a simulated disk. Crashes within a step on a real disk are covered by the tests of the
+stores: tests/unit/logstore/test_journal.py, tests/unit/logstore/test_lmdb_store.py and
+tests/unit/snapshots/test_file_store_crashes.py.
 """
 
 from __future__ import annotations
@@ -59,7 +51,7 @@ class ClusterView(Protocol):
 
 
 class Observations(Protocol):
-    """The part of ``Judge`` that any checker may query.
+    """The part of ``InvariantChecker`` that any checker may query.
 
     A checker that also calls other checkers extends this protocol with the ones that it needs.
     """
@@ -81,21 +73,21 @@ class Observations(Protocol):
 
 
 class Known:
-    """Shared by the judge's parts.
+    """Cluster-wide observations.
 
     Attributes:
-        servers: what is known of each.
-        leaders: who led, by term.
-        reigns: the same, with the log that the leader began with.
-        last_term: the latest term that had a leader.
-        votes: who voted, by term and candidate.
-        logs: the bytes of each entry and the term of the one before, by index and term.
-        answers: which server was first to answer an entry, and what, by index and term.
-        committed: every committed entry, by index; the first writer wins.
-        committed_in: in which leader's term, by index.
-        places: the indexes of committed commands.
-        refused: commands that were in nobody's log.
-        open: commands whose client does not know.
+        servers: The observed state of each server, by ID.
+        leaders: The leader's ID, by term.
+        terms: The leader and its log at the time of its election, by term.
+        last_term: The latest term that had a leader.
+        votes: The voters, by term and candidate.
+        logs: The encoded entry and the term of its predecessor, by index and term.
+        results: The first server to apply an entry and its FSM's result, by index and term.
+        committed: The committed entries, by index. The first entry committed at an index is kept.
+        committed_in: The term of the leader that committed each entry, by index.
+        command_indexes: The log index of each committed command.
+        rejected: Commands that were reported as not applied.
+        in_doubt: Commands whose outcome was reported as unknown.
     """
 
     def __init__(self) -> None:
@@ -108,7 +100,7 @@ class Known:
         self.begin_terms()
 
     def begin_terms(self) -> None:
-        """What was done in which term counts no more: all who knew of it are lost."""
+        """Reset all per-term observations, at startup or after a disaster recovery."""
         self.last_term = 0
         self.leaders: dict[int, str] = {}
         self.reigns: dict[int, Reign] = {}
@@ -117,7 +109,7 @@ class Known:
         self.answers: dict[tuple[int, int], tuple[str, str]] = {}
 
     def seen(self, server: str) -> Seen:
-        """What is known of the server."""
+        """Return the observed state of a server, creating it if necessary."""
         seen = self.servers.get(server)
         if seen is None:
             seen = self.servers[server] = Seen()
@@ -125,27 +117,32 @@ class Known:
 
 
 class Seen:
-    """What is known of one server, through all its incarnations.
+    """The observed state of one server, across all its incarnations.
 
     Attributes:
-        disk: the durable log and snapshot.  Its end identifies all of it, as long as I3 holds.
-        former: those before the disk was replaced.
-        came_at: how much was committed when it got an empty disk, to be added again.
-        ballot: the durable one.
-        acked: (term, index) up to which it has acknowledged entries.
-        led_in: the latest term in which it led.
-        got_snapshot: a leader's snapshot stands for the beginning of its log.
-        is_damaged: a bit was flipped, and nobody has met it yet.
-        role, goes_by, commit, applied: role, ballot and indexes as the present incarnation publishes
-            them.
-        results: what its FSM answered, by index.
-        restores: how often its FSM began to take another state.
-        trial_waited: a backup was on its way to the FSM when that last answered a command.
-        snapshot_waited: the index of the newest snapshot then; above what is applied, it was on its way, too.
-        stored_unacked: entries are durable that it has not acknowledged yet.
-        latest_step, steps: the latest durable step, None before the first, and how many there were.
-        stood_in_vain: how often it was a candidate, and then a follower.
-        gave_up_stranded: it stopped by itself when something else was committed than the snapshot it stood on.
+        disk: The durable log and snapshot. While I3 holds, the last entry identifies the entire log.
+        former_disk: The log and snapshot from before the disk was replaced.
+        renewed_at_index: The commit index when the server received an empty disk in order to rejoin.
+        hard_state: The durable hard state.
+        acked: The (term, index) up to which the server has acknowledged entries.
+        last_led_term: The latest term in which the server was the leader.
+        got_snapshot: Whether a leader's snapshot replaced the start of the log.
+        is_corrupt: Whether a fault flipped a bit on the disk.
+        role: The role that the current incarnation has published.
+        published_hard_state: The hard state that the current incarnation has published.
+        commit: The commit index that the current incarnation has published.
+        applied: The index that the FSM has reached.
+        results: The FSM's results, by index.
+        restores: The number of times that the FSM started to restore a state.
+        restore_was_staged: Whether a user restore was pending when the FSM last applied a command.
+        pending_snapshot_index: The index of the newest snapshot at that time. If it exceeds the applied
+            index, the FSM had yet to restore that snapshot.
+        stored_unacked: Whether the server has durable entries that it has not yet acknowledged.
+        latest_step: The latest durable step, or None before the first.
+        steps: The number of durable steps.
+        lost_elections: The number of transitions from candidate to follower.
+        stopped_diverged: Whether the server stopped itself because the cluster committed other entries in
+            place of its user restore.
     """
 
     def __init__(self) -> None:
@@ -163,7 +160,7 @@ class Seen:
         self.begin()
 
     def begin(self) -> None:
-        """A new incarnation: what is not durable begins anew."""
+        """Reset the volatile state for a new incarnation."""
         self.role = RaftState.FOLLOWER
         self.goes_by = Ballot()
         self.commit = 0
@@ -174,40 +171,40 @@ class Seen:
         self.snapshot_waited = 0
         self.stored_unacked = False
         self.gave_up_stranded = False
-        self.wrote_for = 0.0  # seconds that its latest write as a leader took
+        self.wrote_for = 0.0  # Duration of the latest log write as leader, in seconds.
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether that entry, and so all before it, is on its disk or was on the one before."""
+        """Return whether the entry, and therefore all earlier ones, is on the current or the former disk."""
         return self.disk.holds(index, term) or self.former.holds(index, term)
 
     @property
     def logs(self) -> list[Log]:
-        """The durable log, by index, with what a snapshot covers."""
+        """The durable log by index, including the entries that a snapshot covers."""
         return self.disk.logs
 
 
 class Reign:
-    """One leadership: who, and the log it began with."""
+    """A term's leader and the log that it had when it was elected."""
 
     __slots__ = ("leader", "term", "terms")
 
     def __init__(self, leader: str, term: int, logs: list[Log]) -> None:
         self.leader = leader
         self.term = term
-        self.terms = [log.term for log in logs]  # of the entries, by index
+        self.terms = [log.term for log in logs]  # The term of each entry, by index.
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether the leader's log has an entry of ``term`` at ``index``."""
+        """Return whether the leader's log has an entry of ``term`` at ``index``."""
         return term == self.term or (index < len(self.terms) and self.terms[index] == term)
 
 
 def ballot_in(transaction: Transaction) -> Ballot:
-    """The ballot that a transaction stores."""
+    """Return the hard state that a transaction stores."""
     return load_ballot(_Values(transaction))
 
 
 class _Values(StableStore):
-    """The values that one transaction sets, as a store."""
+    """A ``StableStore`` view of the values that one transaction sets."""
 
     def __init__(self, transaction: Transaction) -> None:
         self._values = dict(transaction.values)
@@ -220,14 +217,17 @@ class _Values(StableStore):
 
 
 class DiskLog:
-    """One server's durable log.
+    """A copy of one server's durable log.
+
+    The copy stays complete after the server compacts its log, because the entries that a snapshot covers are
+    committed and therefore known.
 
     Attributes:
-        logs: by index, from a dummy at 0 on, with what a snapshot covers.
-        first: of the oldest entry that is really on the disk.
-        snapshot: the newest durable one.
-        snapshots: all that ever were, by index and term.
-        covered: up to where the latest of those ends that the log agrees with.
+        logs: The entries by index, including those that a snapshot covers. Index 0 is a placeholder.
+        first: The index of the oldest entry that is actually on the disk.
+        snapshot: The newest durable snapshot.
+        snapshots: Every snapshot that was ever durable, by index and term.
+        covered: The last index of the newest snapshot that matches the log.
     """
 
     def __init__(self) -> None:
@@ -236,40 +236,41 @@ class DiskLog:
         self.snapshot: SnapshotMeta | None = None
         self.snapshots: dict[tuple[int, int], SnapshotMeta] = {}
         self.covered = 0
-        self._is_foreign = False  # the snapshot is from outside: it counts once the log stands on it
+        # The snapshot is a user restore, which counts only once the log is based on it.
+        self._is_foreign = False
         self._members: list[tuple[int, Configuration]] = [(0, Configuration())]
 
     @property
     def members(self) -> Configuration:
-        """The configuration in force: the latest in the log."""
+        """The configuration in effect, which is the latest one in the log."""
         return self._members[-1][1]
 
     @property
     def former_members(self) -> Configuration:
-        """The configuration before that one; empty if there is none."""
+        """The previous configuration, or an empty one if there is none."""
         return self._members[max(len(self._members) - 2, 0)][1]
 
     @property
     def members_index(self) -> int:
-        """The log index of that configuration."""
+        """The log index of the configuration in effect."""
         return self._members[-1][0]
 
     def append(self, log: Log) -> None:
         self.logs.append(log)
-        if (log.index, log.term) in self.snapshots:  # which was durable before its last entry
+        if (log.index, log.term) in self.snapshots:  # The snapshot became durable before its last entry did.
             self.covered = max(self.covered, log.index)
         if log.type is LogType.CONFIGURATION:
-            with suppress(CorruptStoreError):  # the server is to complain about that
+            with suppress(CorruptStoreError):  # The server itself must report this.
                 self._members.append((log.index, decode_configuration(log.data)))
 
     def cut(self, first: int) -> None:
-        """Drop the entries from ``first`` on."""
+        """Drop the entries from index ``first`` onward."""
         del self.logs[first:]
         while self._members[-1][0] >= first:
             self._members.pop()
 
     def stand_on(self, index: int, committed: list[Log]) -> None:
-        """Nothing is left but a snapshot that ends at ``index``."""
+        """Replace the log with a snapshot that covers ``committed`` up to ``index``."""
         common = min(index, len(self.logs) - 1)
         while common and self.logs[common].term != committed[common].term:
             common -= 1
@@ -280,13 +281,13 @@ class DiskLog:
         self.covered = max(self.covered, index)
 
     def go_by(self, configuration: Configuration, index: int) -> None:
-        """The snapshot that the log stands on brings the configuration of ``index``, where no entry of one may be."""
+        """Adopt a snapshot's configuration. The log need not have a configuration entry at ``index``."""
         if self._members[-1] != (index, configuration):
             self._members = [known for known in self._members if known[0] < index]
             self._members.append((index, configuration))
 
     def keep(self, snapshot: SnapshotMeta, is_foreign: bool = False) -> None:
-        """A snapshot is durable; ``is_foreign``: one from outside."""
+        """Record a durable snapshot. The flag marks a user restore."""
         kept = self.snapshot
         self.snapshots[snapshot.index, snapshot.term] = snapshot
         if kept is None or (kept.term, kept.index) < (snapshot.term, snapshot.index):
@@ -295,33 +296,32 @@ class DiskLog:
             self.covered = max(self.covered, snapshot.index)
 
     def holds_itself(self, snapshot: SnapshotMeta) -> bool:
-        """Whether the log reaches to the snapshot's end and agrees with it there."""
+        """Return whether the log contains the snapshot's last entry."""
         return snapshot.index < len(self.logs) and self.logs[snapshot.index].term == snapshot.term
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether that entry is on the disk, or covered by a snapshot there."""
+        """Return whether the entry is in the log or covered by a snapshot."""
         if index < len(self.logs) and self.logs[index].term == term:
             return True
         return self.snapshot is not None and not self._is_foreign and index <= self.snapshot.index
 
 
 class SnapshotWatch:
-    """Snapshots of one index are equal, and of committed entries only."""
+    """Checks that snapshots cover only committed entries and that snapshots at one index are equal."""
 
     def __init__(self, broken: Callable[[str, str], None]) -> None:
-        """``broken`` is told of every promise that does not hold."""
         self._broken = broken
         self._states: dict[int, bytes] = {}
         self._recovered: list[tuple[int, Configuration]] = []
         self._committed: list[tuple[int, Configuration]] = []
-        self._looked_at = 0  # of the committed entries those up to here
+        self._looked_at = 0  # The last committed index that was scanned for configurations.
 
     def recovered(self, index: int, configuration: Configuration) -> None:
-        """An operator puts ``configuration`` in force behind the entry at ``index``."""
+        """Record that a disaster recovery put ``configuration`` into effect after the entry at ``index``."""
         self._recovered.append((index, configuration))
 
     def _in_force_at(self, index: int, committed: list[Log]) -> tuple[Configuration, int]:
-        """The latest committed configuration up to ``index``, and its own index."""
+        """Return the latest committed configuration at or before ``index``, and its log index."""
         for log in committed[self._looked_at + 1 :]:
             if log.type is LogType.CONFIGURATION:
                 self._committed.append((log.index, decode_configuration(log.data)))
@@ -331,14 +331,18 @@ class SnapshotWatch:
         )
 
     def kept(self, server: str, stored: StoredSnapshot, committed: list[Log]) -> None:
-        """I5, I9: a snapshot is durable."""
+        """Check a snapshot that has become durable (I5, I9, I10)."""
         meta = stored.meta
         if meta.index >= len(committed) or committed[meta.index].term != meta.term:
-            self._broken("I9", f"{server} keeps a snapshot of entry {meta.index}, which is not committed")
+            self._broken("I9", f"{server} stored a snapshot at entry {meta.index}, which is not committed")
             return
         state = blake2b(stored.data, digest_size=8).digest()
         if self._states.setdefault(meta.index, state) != state:
-            self._broken("I5", f"{server} keeps another state of entry {meta.index} than somebody did before")
+            self._broken(
+                "I5",
+                f"{server} stored a snapshot at entry {meta.index} that differs from an earlier snapshot at "
+                "that index",
+            )
         expected = self._in_force_at(meta.index, committed)
         for index, configuration in self._recovered:
             if expected[1] <= index <= meta.index:
@@ -346,13 +350,13 @@ class SnapshotWatch:
         if (meta.configuration, meta.configuration_index) != expected:
             self._broken(
                 "I10",
-                f"{server} keeps a snapshot of entry {meta.index} with configuration {meta.configuration_index}, and "
-                f"{expected[1]} was in force",
+                f"{server} stored a snapshot at entry {meta.index} with configuration "
+                f"{meta.configuration_index}, but configuration {expected[1]} was in effect",
             )
 
 
 class Step(Enum):
-    """What one write makes durable."""
+    """The kind of change that one write makes durable. The values form the names of the crash windows."""
 
     BALLOT = "a ballot"
     ENTRIES = "new entries"
@@ -364,21 +368,24 @@ class Step(Enum):
 
 
 _NEIGHBOURS: dict[tuple[Step, Step], str] = {
-    (Step.BALLOT, Step.BALLOT): "a term or a vote, and the next",
-    (Step.BALLOT, Step.ENTRIES): "a new term, and its first entries",
-    (Step.BALLOT, Step.REPLACEMENT): "a new term, and its leader's entries in the place of others",
-    (Step.ENTRIES, Step.BALLOT): "entries, and a later term",
-    (Step.ENTRIES, Step.ENTRIES): "entries, and the next",
-    (Step.REPLACEMENT, Step.ENTRIES): "another leader's entries, and the next",
-    (Step.ENTRIES, Step.OWN_SNAPSHOT): "entries, and a snapshot of what they did",
-    (Step.OWN_SNAPSHOT, Step.COMPACTION): "a snapshot, and the end of some entries that it covers",
-    (Step.OWN_SNAPSHOT, Step.ENTRIES): "a snapshot, and further entries while none of the old ones has gone",
-    (Step.COMPACTION, Step.COMPACTION): "the end of some entries, and of more",
-    (Step.COMPACTION, Step.ENTRIES): "a shorter log, and its next entries",
-    (Step.COMPACTION, Step.BALLOT): "a shorter log, and a later term",
-    (Step.BALLOT, Step.LEADERS_SNAPSHOT): "the leader's term, and its snapshot",
-    (Step.LEADERS_SNAPSHOT, Step.END_OF_LOG): "a received snapshot, and the end of the log that it replaces",
-    (Step.END_OF_LOG, Step.ENTRIES): "the end of the old log, and the first entries behind the snapshot",
+    (Step.BALLOT, Step.BALLOT): "a hard state update, then another",
+    (Step.BALLOT, Step.ENTRIES): "a new term, then its first entries",
+    (Step.BALLOT, Step.REPLACEMENT): "a new term, then its leader's entries replacing conflicting ones",
+    (Step.ENTRIES, Step.BALLOT): "entries, then a later term",
+    (Step.ENTRIES, Step.ENTRIES): "entries, then more entries",
+    (Step.REPLACEMENT, Step.ENTRIES): "entries that replace conflicting ones, then more entries",
+    (Step.ENTRIES, Step.OWN_SNAPSHOT): "entries, then a snapshot that covers them",
+    (Step.OWN_SNAPSHOT, Step.COMPACTION): "a snapshot, then compaction of entries that it covers",
+    (Step.OWN_SNAPSHOT, Step.ENTRIES): "a snapshot, then new entries before any compaction",
+    (Step.COMPACTION, Step.COMPACTION): "a compaction step, then another",
+    (Step.COMPACTION, Step.ENTRIES): "a compaction step, then new entries",
+    (Step.COMPACTION, Step.BALLOT): "a compaction step, then a later term",
+    (Step.BALLOT, Step.LEADERS_SNAPSHOT): "the leader's term, then its snapshot",
+    (
+        Step.LEADERS_SNAPSHOT,
+        Step.END_OF_LOG,
+    ): "a received snapshot, then deletion of the log that it replaces",
+    (Step.END_OF_LOG, Step.ENTRIES): "deletion of the old log, then the first entries after the snapshot",
 }
 
 
@@ -387,16 +394,16 @@ _NAMES: dict[tuple[Step, Step | None], str] = {
 }
 
 WINDOWS: dict[str, str] = dict(zip(_NAMES.values(), _NEIGHBOURS.values(), strict=True))
-"""What is on either side of each window, by the name under which it is counted."""
+"""A description of each crash window, by coverage name."""
 
 
 def never_hit(counts: Mapping[str, int]) -> list[str]:
-    """The windows that ``counts`` lacks, in the table's order."""
+    """Return the crash windows that have no count in ``counts``, in table order."""
     return [window for window in WINDOWS if not counts.get(window)]
 
 
 def step_of(transaction: Transaction, before: Step | None) -> Step | None:
-    """What ``transaction`` is after the step ``before``; None for what no start depends on."""
+    """Classify ``transaction``, given the previous step. Return ``before`` if startup does not depend on it."""
     if transaction.logs:
         return Step.ENTRIES if transaction.delete is None else Step.REPLACEMENT
     if transaction.delete is not None:
@@ -405,7 +412,7 @@ def step_of(transaction: Transaction, before: Step | None) -> Step | None:
 
 
 def window_of(server: SimServer, seen: Seen) -> str | None:
-    """The window in which the server is while its disk writes, None if that is none of the table's."""
+    """Return the name of the crash window that the server is in, or None if it is in none."""
     disk, before = server.disk, seen.latest_step
     if before is None:
         return None
@@ -419,12 +426,12 @@ def window_of(server: SimServer, seen: Seen) -> str | None:
 
 
 def snapshot_step(stored: StoredSnapshot, seen: Seen) -> Step:
-    """Whose snapshot it is: a leader sends those that say something new."""
+    """Classify a snapshot: one that ends beyond the server's commit index came from a leader."""
     return Step.LEADERS_SNAPSHOT if stored.meta.index > seen.commit else Step.OWN_SNAPSHOT
 
 
 class Instant:
-    """When something happened, and how long the server had been unable to act until then."""
+    """A point in virtual time, with the total time for which the server had been unable to act until then."""
 
     __slots__ = ("at", "excused")
 

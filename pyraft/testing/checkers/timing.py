@@ -1,9 +1,7 @@
-"""Whether servers do in time what they must: step down, stand for election, answer.
+"""Checks that servers step down, campaign, compact their logs and respond on time.
 
-True virtual time is compared with what servers say and do.  Time in which a server could not act,
-because its threads were held back or its disk wrote, does not count.
-
-A leader whose disk does not come back from a write lets the others elect a new one: it says nothing more.
+Deadlines are measured in true virtual time, not by a server's own clock. Time in which a server could not
+act, for example because its threads were delayed, is excluded.
 """
 
 from __future__ import annotations
@@ -34,13 +32,13 @@ from .membership import StrangerWatch
 from .shutdown import Ends
 from .state import ClusterView, Instant, Observations
 
-_TICK = 0.05  # virtual seconds between two looks; there are none while nobody sends anything
-_SLACK = 0.2  # for late looks, a clock that runs slow, and threads that others keep waiting
+_TICK = 0.05  # Virtual seconds between checks. Checks run only when a server sends a request.
+_SLACK = 0.2  # Allows for late checks, slow clocks and threads that wait for other threads.
 _SLOWEST_CLOCK = 0.9
-_LITTLE_SLACK = 0.01  # where no fault touches clocks, disks or lines
-_ANSWERS_WITHIN = 2.0  # seconds more
-_CUTS_WITHIN = 1.0  # seconds for each step
-_STOPS_WITHIN = 3.0  # seconds from the moment at which a server gives up until its threads are gone
+_LITTLE_SLACK = 0.01  # Used if no fault affects clocks or disks and line preemption is off.
+_ANSWERS_WITHIN = 2.0  # Seconds allowed for a transfer in addition to two election timeouts.
+_CUTS_WITHIN = 1.0  # Seconds for each compaction step.
+_STOPS_WITHIN = 3.0  # Seconds for a server's threads to exit after it stops itself.
 
 _IN_TOUCH = re.compile(r"-main$|-repl-|-beat-|^net-")
 
@@ -60,72 +58,76 @@ class _Checkers(Observations, Protocol):
 
 
 class Timekeeper:
-    """Looks at every server now and then.
+    """Periodically checks the deadlines of every server.
 
     Attributes:
-        is_strict: nothing slows a server down without the scheduler's knowledge.
+        is_strict: Whether every delay of a server is known to the scheduler, which permits tighter bounds.
     """
 
-    def __init__(self, judge: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
-        """``broken`` is told of every promise that does not hold."""
-        self._judge = judge
+    def __init__(self, checker: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
+        self._checker = checker
         self._cluster = cluster
         self._broken = broken
         self._excused: dict[str, float] = {}
         self._was_excused: dict[str, bool] = {}
-        self._signs: dict[str, Instant] = {}  # of life: reasons not to stand for election yet
-        self._answers: dict[str, dict[str, Instant]] = {}  # leader -> who answered it in its term
-        self._down: dict[str, tuple[Group, Instant]] = {}  # who stopped by itself
-        self._availability = Availability(judge, cluster, broken)
+        self._signs: dict[str, Instant] = {}  # Each server's latest reason to reset its election timer.
+        self._answers: dict[str, dict[str, Instant]] = {}  # Each peer's latest response, by leader.
+        self._down: dict[str, tuple[Group, Instant]] = {}  # Servers that stopped themselves.
+        self._availability = Availability(checker, cluster, broken)
         self._stalled_disks = StalledDisks(cluster, broken)
-        self._held_for: dict[str, dict[int, float]] = {}  # seconds in all, of each thread
-        self._turns: dict[str, dict[int, int]] = {}  # of threads that could have run at the last look
-        self._outvoted: dict[str, Instant] = {}  # leaders that are no voters, since when
-        # (leader, peer) -> its clock at the latest request.
+        self._held_for: dict[str, dict[int, float]] = {}  # The total delay of each thread, in seconds.
+        # How often each thread that was runnable at the last check had been scheduled.
+        self._turns: dict[str, dict[int, int]] = {}
+        self._outvoted: dict[str, Instant] = {}  # The time since which each leader has been a non-voter.
+        # The leader's clock at its latest request, by (leader, peer).
         self._asked_at: dict[tuple[Group, str], float] = {}
-        self._contacts: dict[tuple[Group, str], tuple[object, float]] = {}  # what it said of that before
-        # Where a log begins that is to be cut, and since when.
+        # The contact time that the leader had recorded at its previous request.
+        self._contacts: dict[tuple[Group, str], tuple[object, float]] = {}
+        # The first index of each log that is due for compaction, and since when it has been due.
         self._uncut: dict[str, tuple[int, Instant]] = {}
         self.is_strict = False
         self._due = 0.0
         self._looked_at = 0.0
 
-    # -- what happens ------------------------------------------------------------------------------
+    # -- events ------------------------------------------------------------------------------------
 
     def sign_of_life(self, server: str) -> None:
-        """The server began, changed its role, or has a reason to wait for a leader."""
+        """Record that the server started, changed its role or has another reason to wait for a leader."""
         self._signs[server] = self.instant(server)
 
     def elected(self, server: str) -> None:
-        """A leader gets one lease to reach its peers."""
+        """Give a new leader one lease timeout to reach its peers."""
         self._answers[server] = {}
         self.voters_changed(server)
 
     def voters_changed(self, leader: str) -> None:
-        """It gets one more when others count."""
+        """Give a leader another lease timeout after the set of voters changes."""
         answers = self._answers.get(leader)
         if answers is not None:
-            voters = self._judge.seen(leader).disk.members.voters
+            voters = self._checker.seen(leader).disk.members.voters
             answers.update({voter.id: self.instant(leader) for voter in voters})
 
     def gave_up(self, server: SimServer) -> None:
-        """The server is about to stop."""
+        """Record that the server is about to stop."""
         self._down[server.id] = (server.group, self.instant(server.id))
 
     def died(self, server: SimServer) -> None:
-        """Its process is gone."""
+        """Record that the server's process has exited."""
         self._look_for_leftovers(server)
         self._down.pop(server.id, None)
 
     def request_sent(self, src: SimServer, dst: SimServer, request: AnyRequest) -> None:
-        """``src`` asks ``dst``."""
+        """Check a request from ``src`` to ``dst``."""
         self._stalled_disks.request_sent(src, dst.id, request)
         if isinstance(request, AppendEntriesRequest):
             self._check_contact(src, dst.id)
             self._asked_at[src.group, dst.id] = src.clock.read()
 
     def _check_contact(self, leader: SimServer, peer: str) -> None:
-        """An answer proves nothing about the time after its question was sent (dissertation §6.4)."""
+        """Check that a leader dates peer contact from its request, not from the response.
+
+        A response proves nothing about the time after the request was sent (dissertation §6.4).
+        """
         leadership = leader.raft._node.context.leadership if leader.raft is not None else None
         session = leadership.sessions.get(peer) if leadership is not None else None
         if session is None:
@@ -138,11 +140,11 @@ class Timekeeper:
             late = contact - self._asked_at[link]
             self._broken(
                 "lease",
-                f"{leader.id} counts an answer of {peer} from {late:.6f} s after the latest question on",
+                f"{leader.id} recorded contact with {peer} at a time {late:.6f} s after its latest request",
             )
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        """``src`` answers ``dst``; both are ids."""
+        """Record a response. ``src`` and ``dst`` are server IDs."""
         if isinstance(response, InstallSnapshotResponse) and isinstance(request, InstallSnapshotRequest):
             if response.term == request.term:
                 self.sign_of_life(src)
@@ -155,20 +157,20 @@ class Timekeeper:
         elif isinstance(response, RequestVoteResponse) and response.granted:
             self.sign_of_life(src)
 
-    # -- looking -----------------------------------------------------------------------------------
+    # -- periodic checks ---------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Look, if it is time to."""
+        """Run the periodic checks if they are due."""
         now = self._cluster.scheduler.time
         if now < self._due:
             return
         self._due = now + _TICK
         passed, self._looked_at = now - self._looked_at, now
-        gap = max(2 * _TICK, self._cluster.config.heartbeat_timeout / 2)  # leaders send more often
-        self._judge.scout.tick(self._cluster.scheduler.is_holding)
+        gap = max(2 * _TICK, self._cluster.config.heartbeat_timeout / 2)  # Leaders send more often than this.
+        self._checker.scout.tick(self._cluster.scheduler.is_holding)
         for server in self._cluster.servers.values():
             tasks = self._cluster.scheduler.tasks(server.group)
-            # Without these it does not hear from others, or cannot act on it.
+            # A server needs these threads to receive messages and act on them.
             needed = [task for task in tasks if task.was_ever_held and _is_in_touch(task.name)]
             excused = min(self._held_meanwhile(server, needed), passed)
             is_excused = self._is_held(tasks, needed) or self._is_passed_over(server, tasks)
@@ -181,11 +183,11 @@ class Timekeeper:
         self._availability.tick(passed, self._excused)
 
     def silence(self, leader: str) -> float:
-        """For how long ``leader`` has had no answer of a majority, by what it could know."""
+        """Return the seconds since ``leader`` last had responses from a quorum, excluding its own delays."""
         answers = self._answers.get(leader)
         if answers is None:
             return 0.0
-        voters = [voter.id for voter in self._judge.seen(leader).disk.members.voters]
+        voters = [voter.id for voter in self._checker.seen(leader).disk.members.voters]
         silences = sorted(
             self._since(leader, answers[voter]) if voter != leader and voter in answers else 0.0
             for voter in voters
@@ -193,29 +195,32 @@ class Timekeeper:
         return silences[majority(len(silences)) - 1] if silences else 0.0
 
     def could_act_for(self, server: str, since: float) -> float:
-        """Seconds since ``since``, or since threads were last let go; none if the server was held back lately."""
+        """Return the seconds since ``since`` or the latest thread delay, or 0 if the server is being delayed."""
         if self._was_excused.get(server) or self._cluster.scheduler.is_holding:
             return 0.0
         return self._cluster.scheduler.time - max(since, self._cluster.scheduler.held_until)
 
     def _look_at(self, server: SimServer) -> None:
         config, id = self._cluster.config, server.id
-        seen = self._judge.seen(id)
+        seen = self._checker.seen(id)
         if seen.role is RaftState.LEADER:
             self._check_in_office(server)
             silence = self.silence(id)
             if silence > config.leader_lease_timeout / _SLOWEST_CLOCK + _SLACK:
                 self._broken(
-                    "lease", f"{id} leads term {seen.led_in}, and no majority answered for {silence:.3f} s"
+                    "lease",
+                    f"{id} is still the leader of term {seen.led_in} after {silence:.3f} s without a "
+                    "response from a quorum",
                 )
         elif seen.role is RaftState.FOLLOWER:
             if not self._should_stand(server):
-                self.sign_of_life(id)  # what it waits for is not a leader; its time begins when that is over
+                self.sign_of_life(id)  # The election timer starts only once the server may campaign.
             idle = self._since(id, self._signs.get(id, Instant()))
             slack = _LITTLE_SLACK if self.is_strict else _SLACK
             if idle > 2 * config.heartbeat_timeout / _SLOWEST_CLOCK + slack:
                 self._broken(
-                    "campaign", f"{id} hears from nobody for {idle:.3f} s and does not stand for election"
+                    "campaign",
+                    f"{id} did not start an election after {idle:.3f} s without contact from a leader",
                 )
         elif seen.role is RaftState.SHUTDOWN:
             self._look_for_leftovers(server)
@@ -224,7 +229,7 @@ class Timekeeper:
         self._check_transfers(server)
 
     def _check_is_cut(self, server: SimServer) -> None:
-        """Entries go, step by step, once a snapshot covers them, whoever took it."""
+        """Check that compaction keeps progressing while a snapshot, local or received, covers old entries."""
         first, snapshot = server.disk.first_index, server.raft._state.log.snapshot.index
         if not first or first > snapshot - self._cluster.config.trailing_logs:
             self._uncut.pop(server.id, None)
@@ -234,62 +239,71 @@ class Timekeeper:
             self._uncut[server.id] = first, self.instant(server.id)
         elif self._since(server.id, since) > _CUTS_WITHIN:
             self._broken(
-                "rest", f"the log of {server.id} begins at entry {first}, and its snapshot ends at {snapshot}"
+                "rest",
+                f"{server.id} has not compacted its log, which starts at entry {first} although its "
+                f"snapshot ends at {snapshot}",
             )
 
     def _check_transfers(self, server: SimServer) -> None:
-        """Whoever asks for one hears within two election timeouts what became of it, whoever leads by then."""
+        """Check that a leadership transfer completes within two election timeouts, whatever its outcome."""
         longest = 2 * self._cluster.config.election_timeout / _SLOWEST_CLOCK + _ANSWERS_WITHIN
-        for asked in self._judge.questions.transfers(server.group):
+        for asked in self._checker.questions.transfers(server.group):
             if (waited := self._since(server.id, asked.at)) > longest:
                 self._broken(
-                    "transfer", f"who asked {server.id} to hand over has no answer after {waited:.3f} s"
+                    "transfer", f"a leadership transfer on {server.id} is still pending after {waited:.3f} s"
                 )
 
     def _check_in_office(self, server: SimServer) -> None:
-        """Who is no voter any more, and has committed that, leads no longer (dissertation §4.2.2)."""
-        seen = self._judge.seen(server.id)
+        """Check that a leader steps down after committing its own demotion or removal (dissertation §4.2.2)."""
+        seen = self._checker.seen(server.id)
         is_over = seen.commit >= seen.disk.members_index and not seen.disk.members.is_voter(server.id)
         if not is_over:
             self._outvoted.pop(server.id, None)
         elif self._since(server.id, self._outvoted.setdefault(server.id, self.instant(server.id))) > _SLACK:
             self._broken(
-                "lease", f"{server.id} leads term {seen.led_in}, and has committed that it votes no more"
+                "lease",
+                f"{server.id} is still the leader of term {seen.led_in} after committing its own "
+                "demotion or removal",
             )
 
     def _look_for_leftovers(self, server: SimServer) -> None:
-        """A server that stopped by itself must not leave threads of its own, or futures."""
+        """Check that a server which stopped itself leaves no threads or pending futures (I12)."""
         group, down = self._down.get(server.id, (None, None))
         if group is None or down is None or group is not server.group or group.dead:
             return
         if any(task.is_ours and task.is_held for task in self._cluster.scheduler.tasks(group)):
-            self._down[server.id] = group, self.instant(server.id)  # it counts from when that is over
+            # Restart the timer while a thread is delayed.
+            self._down[server.id] = group, self.instant(server.id)
             return
         slow = server.fsm_delay + self._cluster.config.election_timeout
         if self._since(server.id, down) < _STOPS_WITHIN + slow:
             return
         self._down.pop(server.id)
-        left = self._judge.ends.leftovers(group)
+        left = self._checker.ends.leftovers(group)
         if left is not None:
-            self._broken("I12", f"{server.id} stopped by itself and left {left}")
+            self._broken("I12", f"{server.id} stopped itself and left {left}")
 
     def _held_meanwhile(self, server: SimServer, needed: list[SimTask]) -> float:
-        """Seconds since the last look in which a thread that it needs was held up."""
+        """Return the longest delay of any required thread since the last check, in seconds."""
         now, before = self._cluster.scheduler.time, self._held_for.get(server.id, {})
         held = {task.number: task.held_for(now) for task in needed}
         self._held_for[server.id] = held
         return max((seconds - before.get(number, 0.0) for number, seconds in held.items()), default=0.0)
 
     def _is_held(self, tasks: list[SimTask], needed: list[SimTask]) -> bool:
-        """Whether a thread that it needs is held up now, or any by a rule: it may have a lock that those need."""
+        """Return whether a required thread is delayed, or a scheduler rule is holding any of the threads.
+
+        A thread that a rule holds may own a lock that the required threads need.
+        """
         if self._cluster.scheduler.is_holding and any([task.holds for task in tasks]):
             return True
         return any([task.is_held for task in needed])
 
     def _is_passed_over(self, server: SimServer, tasks: list[SimTask]) -> bool:
-        """Whether its main thread, or one that takes messages in, could run and never has since the last look.
+        """Return whether the main thread or a network thread has been runnable but not run since the last
+        check.
 
-        A policy may let others go first for long, the more so if one of them never waits.
+        A scheduling policy can favor other threads for a long time, especially one that never blocks.
         """
         before, turns = self._turns.get(server.id, {}), {}
         for task in tasks:
@@ -299,14 +313,17 @@ class Timekeeper:
         return any(before.get(number) == count for number, count in turns.items())
 
     def _should_stand(self, server: SimServer) -> bool:
-        """Whether it is a voter with a past; while a snapshot comes in, the sender's word may be newer."""
-        seen = self._judge.seen(server.id)
+        """Return whether the server is a caught-up voter that is not receiving a snapshot.
+
+        An incoming snapshot may count as more recent contact with the leader than this checker has seen.
+        """
+        seen = self._checker.seen(server.id)
         if seen.ballot.newborn is not None or not seen.disk.members.is_voter(server.id):
             return False
         return not self._cluster.network.is_snapshot_coming_to(server.address)
 
     def instant(self, server: str) -> Instant:
-        """Now, as far as ``server`` could act until then."""
+        """Return the current time, with the server's total delay so far."""
         return Instant(self._cluster.scheduler.time, self._excused.get(server, 0.0))
 
     def _since(self, server: str, instant: Instant) -> float:
@@ -315,18 +332,18 @@ class Timekeeper:
 
 
 class StalledDisks:
-    """Looks at what leaders send."""
+    """Checks that a leader with a stalled log write stops sending, so that the others can elect a new one."""
 
     def __init__(self, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
-        """``broken`` is told of every promise that does not hold."""
         self._cluster = cluster
         self._broken = broken
-        # What each leader's disk is busy with, and when that was seen first, by the leader's own clock.
+        # Each leader's in-flight write, and when it was first seen by the leader's own clock.
         self._writes: dict[str, tuple[Transaction | None, float]] = {}
-        self._late: dict[tuple[Group, str, bool], Transaction] = {}  # during which a thread spoke late before
+        # The write during which each thread has already sent one late request.
+        self._late: dict[tuple[Group, str, bool], Transaction] = {}
 
     def request_sent(self, leader: SimServer, peer: str, request: AnyRequest) -> None:
-        """``leader`` speaks to ``peer``."""
+        """Check a request from ``leader`` to ``peer``."""
         if not isinstance(request, AppendEntriesRequest):
             return
         write, now = leader.disk.in_flight, leader.clock.read()
@@ -340,9 +357,10 @@ class StalledDisks:
             return
         thread = leader.group, peer, request.is_heartbeat
         if self._late.get(thread) is not write:
-            self._late[thread] = write  # it may have been held up since it looked
+            self._late[thread] = write  # Allow one request: the thread may have been delayed after its check.
             return
         self._broken(
             "lease",
-            f"{leader.id} has been writing to its log for {now - since:.3f} s, and still tells {peer} that it leads",
+            f"{leader.id} is still sending AppendEntries to {peer} although its log write has been stalled "
+            f"for {now - since:.3f} s",
         )

@@ -1,7 +1,7 @@
-"""Exercises that stop a server between two durable steps: its next start must finish what was begun.
+"""Crashes servers between two durable steps, to check that startup completes the interrupted work.
 
-Faults stop servers there, too.  But then the leader goes on, and the next entries and snapshots put right what a
-start has left undone; here nobody asks for anything more.
+Random faults also crash servers at these points, but later entries and snapshots then hide anything that
+startup left undone. Here, no client traffic follows the crash.
 """
 
 from __future__ import annotations
@@ -18,33 +18,32 @@ from ..harness.cluster import BaseCluster
 from ..sim.server import SimServer
 from ..sim.tasks import ServerDownError
 
-_PATIENCE = 2.0  # virtual seconds
-_ELECTIONS = 10  # election timeouts within which the others have another leader
-_SNAPSHOT_WITHIN = 0.5  # virtual seconds until a snapshot is being stored
-_STEP_WITHIN = 0.05  # ... and until the next durable step is under way, if there is one
+_PATIENCE = 2.0  # Virtual seconds.
+_ELECTIONS = 10  # Election timeouts allowed for electing a new leader.
+_SNAPSHOT_WITHIN = 0.5  # Virtual seconds to wait for a snapshot write to start.
+_STEP_WITHIN = 0.05  # Virtual seconds to wait for the next durable step, if there is one.
 _MOST_ENTRIES = 6
-_FEW = 50  # entries that may stay behind a snapshot, of the hundreds in a run
+_FEW = 50  # A trailing_logs value that is small compared with the hundreds of entries in a run.
 _STEPS = (0, 1, 1, 2)
-"""Durable steps, from the first of an exercise on, in which a server may die."""
+"""The durable steps at which a server may crash, counted from the first step of a scenario."""
 _OR_NONE = (*_STEPS, None, None)
-"""Whoever lives has to do by itself what a start would do for it."""
+"""None means no crash: the running server must then do the work that startup would have done."""
 
 
 class HalfDone:
-    """Works on a cluster whose members are all well.
+    """Runs crash scenarios on a healthy cluster.
 
-    Processes die and not machines: no machine would be back before its leader notices, as these servers are.
+    The scenarios crash processes rather than machines, because the servers restart before the leader notices,
+    which a machine could not do.
     """
 
     def __init__(self, cluster: BaseCluster) -> None:
         self._cluster = cluster
 
     def check(self) -> None:
-        """One server is told to stand, two get a snapshot of their leader, two take their own; each may die meanwhile.
+        """Run a leadership transfer, two snapshot installations and two local snapshots, with crashes.
 
-        At the end one more dies, of nothing.
-
-        What must hold afterwards, the checks of equal states and of the rest say.
+        Finally, restart one idle server. The later checks for equal states and quiescence verify the result.
         """
         rng = self._cluster.scheduler.random("half done")
         ways = (self._lags, self._has_it_all, self._went_another_way)
@@ -57,7 +56,7 @@ class HalfDone:
             try:
                 way(self._leader_at_work(), rng)
             except (RaftError, TimeoutError, ServerDownError):
-                pass  # somebody else leads
+                pass  # Leadership changed.
             finally:
                 self._cluster.scheduler.unhold(self)
                 self._cluster.heal()
@@ -67,19 +66,19 @@ class HalfDone:
                 self._is_back_at_once(self._leader_at_work(), rng)
 
     def _is_well(self) -> bool:
-        """Whether every voter is there and holds its past, and the others can do without any one of them."""
-        judge = self._cluster.judge
-        voters = [self._cluster.servers[voter.id] for voter in judge.members.voters]
-        return len(voters) > 2 and all(one.is_serving and not judge.is_lost(one) for one in voters)
+        """Return whether there are at least three voters, all running with their state intact."""
+        checker = self._cluster.checker
+        voters = [self._cluster.servers[voter.id] for voter in checker.members.voters]
+        return len(voters) > 2 and all(one.is_serving and not checker.is_lost(one) for one in voters)
 
     def _leader_at_work(self) -> SimServer:
-        """Who leads and has committed something that all voters have applied, so that it can do without one of them.
+        """Return a leader whose log every voter has applied, so that it can tolerate the loss of one voter.
 
         Raises:
-            TimeoutError: nobody has in time.
+            TimeoutError: If there is no such leader in time.
         """
         cluster = self._cluster
-        voters = [cluster.servers[voter.id] for voter in cluster.judge.members.voters]
+        voters = [cluster.servers[voter.id] for voter in cluster.checker.members.voters]
         deadline = cluster.now + _PATIENCE + _ELECTIONS * cluster.config.election_timeout
         while cluster.now < deadline:
             leader = cluster.leader()
@@ -88,7 +87,7 @@ class HalfDone:
                 if self._have_applied(voters, leader.raft.last_index):
                     return leader
             cluster.run(0.01)
-        raise TimeoutError("no leader gets on")
+        raise TimeoutError("no leader is making progress")
 
     def _have_applied(self, servers: list[SimServer], index: int) -> bool:
         return self._wait(
@@ -96,9 +95,9 @@ class HalfDone:
         )
 
     def _let_logs_be_cut(self, rng: Random) -> None:
-        """Where more entries stay than there are, let all servers keep a few only, as an operator would."""
+        """Lower ``trailing_logs`` on all servers if it is too high for compaction ever to occur."""
         cluster, servers = self._cluster, list(self._cluster.servers.values())
-        is_everybody = len(servers) == len(cluster.judge.members.voters)
+        is_everybody = len(servers) == len(cluster.checker.members.voters)
         if cluster.config.trailing_logs <= _FEW or not is_everybody:
             return
         leader, trailing = self._leader_at_work(), rng.choice([0, 3])
@@ -106,7 +105,7 @@ class HalfDone:
         if not self._have_applied(servers, last):
             return
         limits = cluster.limits
-        cluster.use_limits(Limits())  # small ones would cut entry by entry, all that there ever were
+        cluster.use_limits(Limits())  # Small limits would compact the entire log one entry at a time.
         for server in servers:
             server.raft.reload_config(replace(server.raft.reloadable_config(), trailing_logs=trailing))
             server.raft.snapshot()
@@ -118,7 +117,7 @@ class HalfDone:
         if are_cut:
             cluster.config = replace(cluster.config, trailing_logs=trailing)
             return
-        for server in servers:  # one has not got to it
+        for server in servers:  # A server did not finish compacting, so restore the old setting.
             server.raft.reload_config(
                 replace(server.raft.reloadable_config(), trailing_logs=cluster.config.trailing_logs)
             )
@@ -126,9 +125,13 @@ class HalfDone:
     # -- elections ----------------------------------------------------------------------------------
 
     def _stands(self, leader: SimServer, rng: Random) -> None:
-        """A server is told to stand.  If nobody hears that, another ballot follows at once, else entries."""
+        """Crash a server during a leadership transfer.
+
+        If the target's messages are dropped, its next write is another hard state. Otherwise it is log
+        entries.
+        """
         cluster, target = self._cluster, self._any_other(leader, rng)
-        seen, term = cluster.judge.seen(target.id), leader.raft.term
+        seen, term = cluster.checker.seen(target.id), leader.raft.term
         is_heard = rng.random() < 0.5
         if not is_heard:
             others = [one for one in cluster.servers.values() if one is not target]
@@ -139,13 +142,14 @@ class HalfDone:
             return
         self._wait(lambda: seen.ballot.term > term, _PATIENCE)
         if not self._wait(lambda: target.disk.in_flight, 2 * cluster.config.election_timeout):
-            cluster.network.mend(self)  # with pre-votes it stands again only when it is heard
+            # With pre-vote, the target starts another term only if its requests get through.
+            cluster.network.mend(self)
         self._die(target, 0, _PATIENCE)
 
-    # -- how a server stands when its leader's snapshot comes -----------------------------------
+    # -- installing the leader's snapshot -----------------------------------------------------------
 
     def _lags(self, leader: SimServer, rng: Random) -> None:
-        """Its log ends before the snapshot."""
+        """Send a snapshot to a server whose log ends before it."""
         server = self._any_other(leader, rng)
         self._commit_some(leader, rng)
         self._cluster.crash(server)
@@ -153,7 +157,9 @@ class HalfDone:
         self._gets_snapshot(leader, server, rng)
 
     def _has_it_all(self, leader: SimServer, rng: Random) -> None:
-        """Its log has all that the snapshot covers; since its start it does not know that this is committed."""
+        """Send a snapshot to a restarted server that has all its entries but does not know they are
+        committed.
+        """
         server = self._any_other(leader, rng)
         self._commit_some(leader, rng)
         self._wait(lambda: server.disk.last_index >= leader.raft.last_index, _PATIENCE)
@@ -161,14 +167,14 @@ class HalfDone:
         self._gets_snapshot(leader, server, rng)
 
     def _went_another_way(self, leader: SimServer, rng: Random) -> None:
-        """Its log is longer than the snapshot, and has other entries: it led, and the others went on without it."""
+        """Send a snapshot or new entries to a former leader whose log is longer and has diverged."""
         cluster, term = self._cluster, leader.raft.term
         cluster.partition([leader])
         for _ in range(2 * _MOST_ENTRIES):
             with suppress(RaftError):
                 leader.raft.barrier(0.0)
         deadline = cluster.now + _PATIENCE + _ELECTIONS * cluster.config.election_timeout
-        while cluster.judge.known.committed_in[-1] <= term and cluster.now < deadline:
+        while cluster.checker.known.committed_in[-1] <= term and cluster.now < deadline:
             cluster.run(0.01)
         successor = cluster.leader()
         if successor is leader:
@@ -176,11 +182,11 @@ class HalfDone:
         if rng.random() < 0.6:
             self._gets_snapshot(successor, leader, rng)
             return
-        cluster.heal()  # the others' entries come, in place of its own
+        cluster.heal()  # The new leader's entries replace the conflicting ones.
         self._die(leader, rng.choice([0, 1]), _PATIENCE)
 
     def _gets_snapshot(self, leader: SimServer, server: SimServer, rng: Random) -> None:
-        """The leader's snapshot comes before any entry does, and the server may die of it."""
+        """Deliver the leader's snapshot before any entries, and possibly crash the receiver."""
         cluster, group, sender = self._cluster, leader.group, f"-repl-{server.id}"
         cluster.scheduler.hold(self, lambda task: task.group is group and sender in task.name)
         cluster.heal()
@@ -189,7 +195,7 @@ class HalfDone:
         spawn_sender(cluster, leader, server)
         self._may_die(server, rng.choice(_OR_NONE))
 
-    # -- its own snapshot -------------------------------------------------------------------------
+    # -- taking a local snapshot --------------------------------------------------------------------
 
     def _takes_its_own(self, leader: SimServer, rng: Random) -> None:
         server = rng.choice([leader, self._any_other(leader, rng)])
@@ -198,12 +204,12 @@ class HalfDone:
         server.raft.snapshot()
         self._may_die(server, rng.choice(_STEPS))
 
-    # -- and without any step -----------------------------------------------------------------------
+    # -- restarting while idle ----------------------------------------------------------------------
 
     def _is_back_at_once(self, leader: SimServer, rng: Random) -> None:
-        """A server starts anew before it is missed, and nobody is told that its connections broke.
+        """Restart a server before its absence is noticed, without resetting its connections.
 
-        What it has forgotten, no next command brings back.
+        No later command arrives to restore the volatile state that it lost.
         """
         cluster, server = self._cluster, self._any_other(leader, rng)
         conditions = cluster.network.conditions
@@ -212,10 +218,10 @@ class HalfDone:
         conditions.knows_of_breaks = tells
         cluster.revive(server)
 
-    # -- what all do --------------------------------------------------------------------------------
+    # -- helpers ------------------------------------------------------------------------------------
 
     def _any_other(self, leader: SimServer, rng: Random) -> SimServer:
-        voters = self._cluster.judge.members.voters
+        voters = self._cluster.checker.members.voters
         return self._cluster.servers[rng.choice([voter.id for voter in voters if voter.id != leader.id])]
 
     def _commit_some(self, leader: SimServer, rng: Random) -> None:
@@ -223,7 +229,10 @@ class HalfDone:
             leader.raft.barrier(_PATIENCE).result(_PATIENCE)
 
     def _may_die(self, server: SimServer, step: int | None) -> None:
-        """Stop the server while it stores the snapshot, or while the ``step``-th write after that is under way."""
+        """Crash the server while it stores a snapshot (step 0) or during the ``step``-th write after that.
+
+        If ``step`` is None, let the snapshot complete instead.
+        """
         disk = server.disk
         came = self._wait(lambda: disk.closing, _SNAPSHOT_WITHIN)
         if step is None or not came:
@@ -235,7 +244,7 @@ class HalfDone:
         self._die(server, step, _STEP_WITHIN)
 
     def _let_entries_come(self) -> None:
-        """Behind the snapshot that is being stored."""
+        """Append an entry after the snapshot that is being stored."""
         self._cluster.scheduler.unhold(self)
         leader = self._cluster.current_leader()
         if leader is not None:
@@ -243,12 +252,12 @@ class HalfDone:
                 leader.raft.barrier(0.0)
 
     def _die(self, server: SimServer, step: int, within: float) -> None:
-        """Stop the server while the write after ``step`` others is under way, or when there is none ``within``."""
-        disk, seen = server.disk, self._cluster.judge.seen(server.id)
+        """Crash the server during the write that follows ``step`` more writes, or after ``within`` seconds."""
+        disk, seen = server.disk, self._cluster.checker.seen(server.id)
         aim = seen.steps + step
         self._wait(lambda: seen.steps >= aim and (disk.in_flight or disk.closing), within)
         self._cluster.crash(server)
 
     def _wait(self, condition: Callable[[], object], seconds: float) -> bool:
-        """As exactly as the scheduler can; return whether it came true in time."""
+        """Wait for ``condition``, checking it at every switch point. Return whether it became true in time."""
         return self._cluster.scheduler.wait_until(condition, self._cluster.now + seconds)

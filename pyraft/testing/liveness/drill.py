@@ -12,17 +12,19 @@ from ..sim.policies import Policy, PriorityPolicy
 from ..sim.server import SimServer
 from .latency import Crowds, Exercises
 
-_ROUNDS = 30  # of the drill
+_ROUNDS = 30
 _PATTERNS = ((1, 1, 0.00003), (1, 1, 0.003), (4, 1, 0.002), (1, 6, 0.001))
-"""How often in a row a caller asks, for how many barriers at once, and within how many seconds all
-callers begin.  News gets lost when it comes while older news is being looked at."""
+"""Load patterns: batches per caller, barriers per batch, and seconds over which the callers start.
+
+A wake-up is most easily lost when it arrives while an earlier one is being handled.
+"""
 _CHANGES = (8, 20, 60)
-"""Every how many steps the thread that runs has to let all others go first, until nothing is left to do."""
-_LONGEST = 5.0  # seconds that anybody waits for one
-_STREAMS_EACH = 3  # that a leader may open to a peer meanwhile: it may have just come back
-_LATENCY = 0.02  # on a network and disks that take about a millisecond
-_LONGER_LATENCY = 0.06  # where threads are held between lines, or commands wait for the state machine
-_ROOMY = 1 << 20  # bytes; more than the drill ever has under way
+"""The number of steps after which the running thread drops to the lowest priority."""
+_LONGEST = 5.0  # Seconds to wait for a barrier.
+_STREAMS_EACH = 3  # Streams that a leader may open to each peer, which may have just restarted.
+_LATENCY = 0.02  # Seconds, with a network and disks that take about a millisecond.
+_LONGER_LATENCY = 0.06  # Seconds, under line preemption or when commands wait for the state machine.
+_ROOMY = 1 << 20  # More bytes than the check ever has in flight.
 _ATTEMPTS = 5
 
 
@@ -36,10 +38,9 @@ class Drill:
         self._crowds = Crowds(cluster, broken)
 
     def check_latency(self) -> None:
-        """Ask for barriers while nothing is wrong at all; each must be through within a few round trips.
+        """Check that barriers on a healthy cluster complete within a few round trips.
 
-        A wake-up that gets lost is made up for by the next event or timer, so it does no lasting
-        harm; it shows only in how long things take.
+        The next event or timer compensates for a lost wake-up, so increased latency is its only symptom.
         """
         cluster = self._cluster
         cluster.run(cluster.held_for() + 0.1)
@@ -60,11 +61,11 @@ class Drill:
                 self._crowds.check_programs(cluster.leader())
                 self._exercises.check_readmission(cluster.leader())
                 return
-        self._broken("latency", "nothing is wrong, and no leader keeps its office for a second")
+        self._broken("latency", "no leader stayed in place for a second on a healthy cluster")
         cluster.run(0)
 
     def check_end_at_work(self) -> None:
-        """Let the leader end in the middle of its work, if there is one."""
+        """Shut down the leader, if there is one, while it has commands in flight."""
         leader = self._cluster.current_leader()
         if leader is not None:
             self._exercises.check_end_at_work(leader)
@@ -75,7 +76,7 @@ class Drill:
         return _LATENCY if self._cluster.scheduler.lines is None and has_room else _LONGER_LATENCY
 
     def _drill(self, leader: SimServer, attempt: int) -> bool:
-        """Return False if somebody else leads now."""
+        """Run all rounds against ``leader``. Return False if it loses leadership."""
         scheduler = self._cluster.scheduler
         policy = scheduler.policy
         try:
@@ -109,9 +110,7 @@ class Drill:
                 return False
             longest = max(took) if len(took) == callers * in_a_row else _LONGEST
             if longest > self._latency:
-                self._broken(
-                    "latency", f"nothing is wrong, and {leader.id} took {longest:.3f} s for a barrier"
-                )
+                self._broken("latency", f"a barrier on {leader.id} took {longest:.3f} s on a healthy cluster")
             self._check_followers(leader, leader.raft.last_index)
             self._exercises.check_woken()
             cluster.run(rng.choice([0.0, 0.0, 0.003, 0.05]))
@@ -119,9 +118,9 @@ class Drill:
         return True
 
     def _check_streams(self, leader: SimServer, opened: int) -> None:
-        """A stream goes on while nothing is wrong: what it is to carry is at hand, and nobody ends it."""
+        """Check that the leader kept its replication streams open while the cluster was healthy."""
         if opened > _STREAMS_EACH * (len(self._cluster.servers) - 1):
-            self._broken("latency", f"nothing is wrong, and {leader.id} began {opened} streams to its peers")
+            self._broken("latency", f"{leader.id} opened {opened} streams to its peers on a healthy cluster")
             self._cluster.run(0)
 
     def _ask(
@@ -133,7 +132,9 @@ class Drill:
         took: list[float],
         errors: list[BaseException],
     ) -> None:
-        """Ask for barriers ``in_a_row`` times, ``at_once`` so many.  On a thread of the leader's process."""
+        """Submit batches of barriers and record each batch's latency. Runs on a thread of the leader's
+        process.
+        """
         scheduler, raft = self._cluster.scheduler, leader.raft
         assert raft is not None
         scheduler.sleep(after)
@@ -149,7 +150,7 @@ class Drill:
             errors.append(error)
 
     def _check_followers(self, leader: SimServer, last: int) -> None:
-        """Entries reach every follower at once, and news of the commit after ``commit_timeout``."""
+        """Check that followers receive entries immediately and apply them after about ``commit_timeout``."""
         patience = {
             "last_index": self._latency,
             "applied_index": 2.2 * self._cluster.config.commit_timeout + self._latency,
@@ -165,13 +166,14 @@ class Drill:
             if behind:
                 self._broken(
                     "latency",
-                    f"nothing is wrong, and the {what} of {', '.join(behind)} is not {last} after {seconds:.3f} s",
+                    f"the {what} of {', '.join(behind)} did not reach {last} within {seconds:.3f} s on a "
+                    "healthy cluster",
                 )
                 self._cluster.run(0)
 
     def _behind(self, what: str, last: int) -> list[str]:
         return [
             server.id
-            for server in self._cluster.judge.roster.member_servers()
+            for server in self._cluster.checker.roster.member_servers()
             if server.raft is None or getattr(server.raft, what) < last
         ]

@@ -1,7 +1,7 @@
-"""What must follow an episode (faults/episodes/), during which nothing else goes wrong and clients ask for nothing.
+"""Liveness checks that follow an episode (see faults/episodes/).
 
-No command comes that would make up for what a server has left undone, so bounds are short and exact.  All of this
-runs on the thread of the fault.
+During an episode, no other faults occur and clients are idle. No later command can hide work that a server
+left undone, so the bounds are tight. All checks run on the fault's thread.
 """
 
 from __future__ import annotations
@@ -14,32 +14,44 @@ from ..harness.cluster import BaseCluster
 from ..sim.server import SimServer
 from .final import AtRest
 
-_LOOK_EVERY = 0.005  # virtual seconds
+_LOOK_EVERY = 0.005  # Virtual seconds.
 _ELECTIONS = 40
-"""Election timeouts within which there is a leader: votes may be split, or go to one who does not hear them."""
+"""Election timeouts allowed for electing a leader. Votes may split, or may not reach the candidate."""
 _ELECTIONS_WITHOUT_PRE_VOTE = 250
-"""A voter that does not know the only one who can win keeps voting for itself; it is overtaken one time in ten."""
-_ANSWERS_WITHIN = 15  # election timeouts; a new voter that is silent is given up after 10
-_RESTS_WITHIN = 15.0  # virtual seconds more than for answers; entries may go, and come, one at a time
-_LEADERS = 4  # that may come and go before one stays: a voter may have taken a later term just before
+"""A voter that does not know the only viable candidate keeps voting for itself, and that candidate gets ahead
+of it in only about one election in ten.
+"""
+_ANSWERS_WITHIN = 15  # Election timeouts. A leader abandons an unresponsive new voter after 10.
+# Additional virtual seconds, because entries may be compacted and replicated one at a time.
+_RESTS_WITHIN = 15.0
+_LEADERS = 4  # Leaders allowed before one is stable, because a voter may have just moved to a later term.
 
 
 class Aftermath:
-    """Waits for what is due, and says what is missing if that takes too long."""
+    """Waits for the conditions that must follow an episode, and reports any that time out."""
 
     def __init__(self, cluster: BaseCluster) -> None:
         self._cluster = cluster
-        self._at_rest = AtRest(cluster, cluster.judge.broken)
+        self._at_rest = AtRest(cluster, cluster.checker.broken)
 
     def check_leader(self, well: Callable[[], list[SimServer]], are_all: bool = False) -> SimServer | None:
-        """Those who are ``well`` have a leader that has committed all, if they can or ``are_all``; return it."""
+        """Wait until the healthy servers have a leader that has committed its entire log, and return it.
+
+        Args:
+            healthy: Returns the healthy servers.
+            require_leader: Require a leader even if ``can_elect`` is false for these servers. Otherwise the
+                result may be None.
+        """
         cluster = self._cluster
 
         def missing() -> Iterable[str]:
             servers = well()
             if self._leader_among(servers) is None and (are_all or self._can_elect(servers)):
                 ids = ", ".join(one.id for one in servers)
-                yield f"{ids} are enough, and have no leader that has committed its log\n{cluster.describe()}"
+                yield (
+                    f"{ids} should be able to elect a leader, but no leader has committed its "
+                    f"log\n{cluster.describe()}"
+                )
 
         elections = _ELECTIONS if cluster.config.pre_vote else _ELECTIONS_WITHOUT_PRE_VOTE
         self._await("I14", missing, elections * cluster.config.election_timeout)
@@ -48,7 +60,7 @@ class Aftermath:
     def check_office(
         self, well: Callable[[], list[SimServer]], disturb: Callable[[], None], leaders: int = _LEADERS
     ) -> None:
-        """A leader whom a majority answers stays, whatever the others say, and whatever ``disturb`` sends."""
+        """Check that a leader with a quorum stays in place, regardless of other servers and of ``disturb``."""
         cluster = self._cluster
         for _ in range(leaders):
             leader = self.check_leader(well)
@@ -56,13 +68,14 @@ class Aftermath:
                 return
             raft, term = leader.raft, leader.raft.term
             disturb()
-            cluster.scheduler.sleep(2.5 * cluster.config.election_timeout)  # whoever stands does so again
+            # Long enough for any candidate to campaign again.
+            cluster.scheduler.sleep(2.5 * cluster.config.election_timeout)
             if raft.term == term and raft.state is RaftState.LEADER:
                 return
-        self._fail("office", f"a majority is well, and none stayed of its leaders: {leaders} in a row")
+        self._fail("office", f"a quorum is healthy, but {leaders} consecutive leaders lost leadership")
 
     def check_answers(self) -> None:
-        """Every server that runs answers what it was asked, whomever it reaches."""
+        """Check that every running server completes its pending calls, even if it cannot reach its peers."""
 
         def missing() -> Iterable[str]:
             for server in self._cluster.servers.values():
@@ -72,21 +85,21 @@ class Aftermath:
         self._await("I11", missing, self._time_to_answer)
 
     def check_start(self, server: SimServer) -> None:
-        """A start finishes by itself what a crash has cut short; the server has heard nobody since."""
+        """Check that a restarted server completes interrupted work without contact with other servers."""
         self._await("start", lambda: self._at_rest.left_undone(server), _RESTS_WITHIN)
 
     def check_rest(self, well: Callable[[], list[SimServer]]) -> SimServer | None:
-        """The members who are ``well`` have applied all that their leader has, and count nothing; return it."""
+        """Wait until the healthy members have applied the leader's log and are quiescent. Return the leader."""
 
         def missing() -> Iterable[str]:
             servers = well()
             leader = self._leader_among(servers)
             if leader is None:
                 if self._can_elect(servers):
-                    yield f"nobody leads\n{self._cluster.describe()}"
+                    yield f"there is no leader\n{self._cluster.describe()}"
                 return
             for server in servers:
-                if self._cluster.judge.members.find(server.id) is not None:
+                if self._cluster.checker.members.find(server.id) is not None:
                     if server.raft.applied_index < leader.raft.last_index:
                         yield f"{server.id} has not applied entry {leader.raft.last_index}"
                     yield from self._at_rest.wrong_with(server)
@@ -96,13 +109,13 @@ class Aftermath:
         return self._leader_among(well())
 
     def check_nobody_lost(self) -> None:
-        """A member that was given a new disk comes to vote again."""
-        judge = self._cluster.judge
+        """Check that every member that received an empty disk catches up and can vote again."""
+        checker = self._cluster.checker
 
         def missing() -> Iterable[str]:
-            for server in judge.roster.member_servers():
-                if judge.is_lost(server):
-                    yield f"{server.id} has not made up for the disk that it lost"
+            for server in checker.roster.member_servers():
+                if checker.is_lost(server):
+                    yield f"{server.id} has not caught up after losing its disk"
 
         self._await("rest", missing, _RESTS_WITHIN + self._time_to_answer)
 
@@ -112,11 +125,11 @@ class Aftermath:
         return _ANSWERS_WITHIN * max(config.election_timeout, 2 * config.commit_timeout)
 
     def _leader_among(self, servers: list[SimServer]) -> SimServer | None:
-        """The one that leads most of its voters among ``servers``, and has committed all."""
-        judge, ids = self._cluster.judge, {one.id for one in servers}
+        """Return the leader among ``servers`` that has a quorum among them and has committed its log, if any."""
+        checker, ids = self._cluster.checker, {one.id for one in servers}
         for server in servers:
-            seen = judge.seen(server.id)
-            if seen.role is not RaftState.LEADER or seen.led_in != judge.last_term:
+            seen = checker.seen(server.id)
+            if seen.role is not RaftState.LEADER or seen.led_in != checker.last_term:
                 continue
             members = seen.disk.members
             has_majority = 2 * sum(voter.id in ids for voter in members.voters) > len(members.voters)
@@ -126,20 +139,20 @@ class Aftermath:
         return None
 
     def _can_elect(self, servers: list[SimServer]) -> bool:
-        return can_elect({one.id: self._cluster.judge.seen(one.id) for one in servers})
+        return can_elect({one.id: self._cluster.checker.seen(one.id) for one in servers})
 
-    def _await(self, promise: str, missing: Callable[[], Iterable[str]], seconds: float) -> None:
+    def _await(self, invariant: str, missing: Callable[[], Iterable[str]], seconds: float) -> None:
         cluster = self._cluster
         since = cluster.now
         while (what := self._first_of(missing)) is not None:
             if cluster.network.has_dead_snapshots:
-                since = cluster.now  # its sender takes long to find that out, and cannot do better
+                since = cluster.now  # The sender can detect a dead snapshot stream only by a long timeout.
             if cluster.now - since > seconds:
-                self._fail(promise, f"for {seconds:g} s after an episode: {what}")
+                self._fail(invariant, f"{seconds:g} s after an episode: {what}")
             cluster.scheduler.sleep(_LOOK_EVERY)
 
     def _first_of(self, missing: Callable[[], Iterable[str]]) -> str | None:
-        """Looked for in one step, or a server might go between two lines."""
+        """Return the first unmet condition. Preemption is suspended so that no server stops during the check."""
         scheduler = self._cluster.scheduler
         before, scheduler.undisturbed = scheduler.undisturbed, True
         try:
@@ -147,6 +160,6 @@ class Aftermath:
         finally:
             scheduler.undisturbed = before
 
-    def _fail(self, promise: str, what: str) -> None:
-        self._cluster.judge.broken(promise, what)
-        self._cluster.scheduler.park()  # the run is over
+    def _fail(self, invariant: str, what: str) -> None:
+        self._cluster.checker.broken(invariant, what)
+        self._cluster.scheduler.park()  # The run has ended.
