@@ -46,11 +46,16 @@ class HalfDone:
         Finally, restart one idle server. The later checks for equal states and quiescence verify the result.
         """
         rng = self._cluster.scheduler.random("half done")
-        ways = (self._lags, self._has_it_all, self._went_another_way)
+        ways = (self._with_lagging_log, self._with_complete_log, self._with_diverged_log)
         if self._is_well():
             with suppress(RaftError, TimeoutError, ServerDownError):
                 self._let_logs_be_cut(rng)
-        for way in (self._stands, *rng.sample(ways, 2), self._takes_its_own, self._takes_its_own):
+        for way in (
+            self._stands,
+            *rng.sample(ways, 2),
+            self._during_local_snapshot,
+            self._during_local_snapshot,
+        ):
             if not self._is_well():
                 return
             try:
@@ -148,7 +153,7 @@ class HalfDone:
 
     # -- installing the leader's snapshot -----------------------------------------------------------
 
-    def _lags(self, leader: SimServer, rng: Random) -> None:
+    def _with_lagging_log(self, leader: SimServer, rng: Random) -> None:
         """Send a snapshot to a server whose log ends before it."""
         server = self._any_other(leader, rng)
         self._commit_some(leader, rng)
@@ -156,7 +161,7 @@ class HalfDone:
         self._commit_some(leader, rng)
         self._gets_snapshot(leader, server, rng)
 
-    def _has_it_all(self, leader: SimServer, rng: Random) -> None:
+    def _with_complete_log(self, leader: SimServer, rng: Random) -> None:
         """Send a snapshot to a restarted server that has all its entries but does not know they are
         committed.
         """
@@ -166,7 +171,7 @@ class HalfDone:
         self._cluster.crash(server)
         self._gets_snapshot(leader, server, rng)
 
-    def _went_another_way(self, leader: SimServer, rng: Random) -> None:
+    def _with_diverged_log(self, leader: SimServer, rng: Random) -> None:
         """Send a snapshot or new entries to a former leader whose log is longer and has diverged."""
         cluster, term = self._cluster, leader.raft.term
         cluster.partition([leader])
@@ -197,7 +202,7 @@ class HalfDone:
 
     # -- taking a local snapshot --------------------------------------------------------------------
 
-    def _takes_its_own(self, leader: SimServer, rng: Random) -> None:
+    def _during_local_snapshot(self, leader: SimServer, rng: Random) -> None:
         server = rng.choice([leader, self._any_other(leader, rng)])
         self._commit_some(leader, rng)
         self._have_applied([server], leader.raft.last_index)

@@ -40,7 +40,7 @@ def test_a_leader_that_commits_nothing_is_noticed(cluster):
 
     cluster.judge.seen(leader.id).logs.append(cluster.judge.seen(leader.id).logs[-1])
 
-    assert "committed anything" in said_of(cluster)[0]
+    assert "has committed an entry for" in said_of(cluster)[0]
 
 
 @pytest.mark.parametrize(

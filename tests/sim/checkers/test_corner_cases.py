@@ -64,7 +64,7 @@ def test_a_log_that_is_not_cut_is_noticed(cluster, monkeypatch):
     monkeypatch.setattr(NodeContext, "compact", lambda node: None)
     cluster.client(rate=50)
 
-    with pytest.raises(Violation, match="rest: .* begins at entry"):
+    with pytest.raises(Violation, match="rest: .* has not compacted its log"):
         cluster.run(3)
 
 
@@ -72,21 +72,21 @@ def test_a_log_that_is_not_cut_while_a_server_is_lost_is_noticed(cluster, monkey
     cluster.crash(next(server for server in cluster.servers.values() if server is not cluster.leader()))
     monkeypatch.setattr(NodeContext, "compact", lambda node: None)
 
-    with pytest.raises(Violation, match="rest: the log of n. begins at entry"):
+    with pytest.raises(Violation, match="rest: n. has not compacted its log"):
         Survival(cluster, cluster.judge.broken)._let_log_be_cut()
 
 
 def test_a_counter_that_leaks_is_noticed(cluster):
     cluster.leader().raft._node.context._waiting_rpc_bytes += 1
 
-    with pytest.raises(Violation, match="counts 1 bytes of requests that wait"):
+    with pytest.raises(Violation, match="counts 1 bytes of queued requests"):
         end_of(cluster).check()
 
 
 def test_bytes_that_count_as_on_their_way_for_good_are_noticed(cluster):
     next(iter(cluster.leader().sessions.values())).carries = lambda: 7
 
-    with pytest.raises(Violation, match=r"counts 7 bytes on their way to n\d"):
+    with pytest.raises(Violation, match=r"counts 7 bytes in flight to n\d"):
         end_of(cluster).check()
 
 
@@ -94,7 +94,7 @@ def test_a_server_that_has_caught_up_with_its_past_and_does_not_vote_is_noticed(
     state = cluster.leader().raft._state
     state.ballot = replace(state.ballot, newborn=Newborn(0, 0))
 
-    assert "does not vote yet" in next(end_of(cluster)._wrong())
+    assert "cannot vote" in next(end_of(cluster)._wrong())
 
 
 @pytest.mark.parametrize("counter", ["_recent_count", "_recent_size"])
@@ -102,7 +102,7 @@ def test_memory_that_is_counted_wrongly_is_noticed(cluster, counter):
     log = cluster.leader().raft._state.log
     setattr(log, counter, getattr(log, counter) + 1)
 
-    with pytest.raises(Violation, match="counts 1 .* too many in memory"):
+    with pytest.raises(Violation, match="counts 1 excess .* in memory"):
         end_of(cluster).check()
 
 
@@ -117,7 +117,7 @@ def test_bytes_that_are_never_given_back_are_noticed(cluster, monkeypatch):
     monkeypatch.setattr(Appending, "append", leak)
     cluster.apply(encode_command("k", ("get",)))
 
-    with pytest.raises(Violation, match="rest: .* waits for its state machine"):
+    with pytest.raises(Violation, match="rest: .* is still waiting for its state machine"):
         end_of(cluster).check()
 
 
@@ -125,7 +125,7 @@ def test_a_command_without_an_answer_is_noticed(cluster):
     leader = cluster.leader()
     cluster.judge.asked(leader, leader.group, b"forgotten", ApplyFuture(cluster.world))
 
-    with pytest.raises(Violation, match="1 commands of n. have no answer"):
+    with pytest.raises(Violation, match="1 commands on n. are still pending"):
         end_of(cluster).check()
 
 
@@ -135,7 +135,7 @@ def test_who_is_told_that_a_server_has_stopped_finds_that_it_has(cluster):
 
     future.try_set_exception(RaftShutdownError())
 
-    with pytest.raises(Violation, match="I11: .* was told that n. has stopped, and it runs"):
+    with pytest.raises(Violation, match="I11: .* failed with RaftShutdownError, but n. is running"):
         cluster.run(0.1)
 
 
@@ -164,16 +164,18 @@ def test_a_leader_that_says_it_does_not_lead_is_noticed(cluster):
 
     future.try_set_exception(NotLeaderError(leader.id, None, None))
 
-    with pytest.raises(Violation, match=r"I11: .* was told that n. does not lead, and it has led term \d"):
+    with pytest.raises(
+        Violation, match=r"I11: .* failed with NotLeaderError, but n. was the leader of term \d"
+    ):
         cluster.run(0.1)
 
 
 @pytest.mark.parametrize(
     ("kind", "error", "text"),
     [
-        (Kind.VERIFY, NotLeaderError("n1", None, None), "was told that it does not lead"),
-        (Kind.CHANGE, EnqueueTimeoutError("late"), "was refused, and is in its log as entry 3"),
-        (Kind.CAMPAIGN, NotVoterError("none"), "was told that it is no voter"),
+        (Kind.VERIFY, NotLeaderError("n1", None, None), "failed with NotLeaderError, but the server was"),
+        (Kind.CHANGE, EnqueueTimeoutError("late"), "was rejected but is in the log as entry 3"),
+        (Kind.CAMPAIGN, NotVoterError("none"), "but the server is a voter"),
     ],
 )
 def test_a_question_that_fails_for_a_wrong_reason_is_noticed(cluster, kind, error, text):
@@ -193,7 +195,9 @@ def test_a_transfer_that_nobody_gives_up_is_noticed(cluster):
     questions = cluster.judge.questions
     questions.asked(questions.asking(cluster.leader(), Kind.TRANSFER), future)
 
-    with pytest.raises(Violation, match=r"transfer: who asked n\d to hand over has no answer after 2\.\d+ s"):
+    with pytest.raises(
+        Violation, match=r"transfer: a leadership transfer on n\d is still pending after 2\.\d+ s"
+    ):
         cluster.run(4)
 
 
@@ -204,7 +208,7 @@ def test_a_leader_that_goes_on_speaking_while_its_disk_stalls_is_noticed(cluster
     cluster.slow_disk(leader, 10.0)
     leader.raft.apply(encode_command("x", ("put", "1")))
 
-    with pytest.raises(Violation, match=rf"lease: {leader.id} has been writing to its log for 0\.\d+ s"):
+    with pytest.raises(Violation, match=rf"lease: {leader.id} .* log write has been stalled for 0\.\d+ s"):
         cluster.run(3)
 
 
@@ -213,7 +217,9 @@ def test_others_who_cannot_take_a_lost_server_off_their_list_are_noticed(cluster
     lost = cluster.leader()
     cluster.crash(lost, power_loss=True)
 
-    with pytest.raises(Violation, match=f"I14: {lost.id} is lost for good, and the others cannot remove it"):
+    with pytest.raises(
+        Violation, match=f"I14: {lost.id} failed permanently, and the remaining servers cannot remove it"
+    ):
         Survival(cluster, cluster.judge.broken)._check_removal(lost.id)
 
 
@@ -225,7 +231,7 @@ def test_a_majority_that_does_not_go_on_is_noticed_and_it_is_told_who_refused_wh
     cluster.crash(leader, power_loss=True)
     cluster.block(first, second)
 
-    with pytest.raises(Violation, match=r"I14: while they stand(.|\n)*nobody leads") as caught:
+    with pytest.raises(Violation, match=r"I14: while they stand(.|\n)*no leader; latest vote") as caught:
         Survival(cluster, cluster.judge.broken)._check_goes_on("while they stand")
     assert "pre-vote of term" in str(caught.value)
 
@@ -265,7 +271,7 @@ def test_an_order_to_stand_of_an_older_term_comes_back_and_nobody_may_obey_it():
         answer = TimeoutNowRequest(header, leader.raft.term - 1), TimeoutNowResponse(header)
         cluster.judge.response_sent(cluster.servers[peer].address, leader.address, *answer)
 
-        with pytest.raises(Violation, match="office: .* obeys an order to stand"):
+        with pytest.raises(Violation, match="office: .* accepted a TimeoutNow request from term"):
             cluster.run(0.1)
 
 
@@ -276,5 +282,5 @@ def test_only_a_leader_that_is_no_member_may_be_refused_as_none(cluster):
     cluster.run(0)
     cluster.judge.logged_error(text.format("n2"), unknown_leader=("n1", "n2"))
 
-    with pytest.raises(Violation, match="log: an error was logged: refused a leader: n2"):
+    with pytest.raises(Violation, match="log: unexpected error in the log: refused a leader: n2"):
         cluster.run(0)

@@ -44,11 +44,11 @@ def die(cluster, way, window):
 
 
 @replaces_a_part
-@pytest.mark.parametrize("way", ["_lags", "_went_another_way"])
+@pytest.mark.parametrize("way", ["_with_lagging_log", "_with_diverged_log"])
 def test_a_start_that_believes_the_log_which_a_snapshot_was_to_replace(cluster, way, monkeypatch):
     monkeypatch.setattr(NodeLog, "_fit_to_snapshot", lambda log: None)
 
-    with pytest.raises(Violation, match=r"start: n\d cannot start after a crash|I\d: n\d"):
+    with pytest.raises(Violation, match=r"start: n\d failed to start after a crash|I\d: n\d"):
         die(cluster, way, OLD_LOG_LEFT)
         EndChecks(cluster).check_equal_states(10.0)
 
@@ -63,8 +63,10 @@ def test_a_start_that_does_not_go_on_with_a_compaction(cluster, monkeypatch):
 
     monkeypatch.setattr(NodeContext, "compact", not_at_first)
 
-    with pytest.raises(Violation, match=r"rest: the log of n\d begins at entry \d+, and its snapshot ends"):
-        die(cluster, "_takes_its_own", OWN_LOG_LEFT)
+    with pytest.raises(
+        Violation, match=r"rest: n\d has not compacted its log, .* \d+ although its snapshot ends"
+    ):
+        die(cluster, "_during_local_snapshot", OWN_LOG_LEFT)
         EndChecks(cluster).check_rest()
 
 
@@ -77,16 +79,22 @@ def test_a_snapshot_of_the_leaders_behind_which_the_old_log_is_kept(cluster, mon
 
     monkeypatch.setattr(crash_recovery, "_OR_NONE", [None])
     exercise = HalfDone(cluster)
-    exercise._has_it_all(cluster.leader(), Random(1))
+    exercise._with_complete_log(cluster.leader(), Random(1))
     cluster.scheduler.unhold(exercise)
 
-    with pytest.raises(Violation, match=r"rest: the log of n\d begins at entry \d+, and its snapshot ends"):
+    with pytest.raises(
+        Violation, match=r"rest: n\d has not compacted its log, .* \d+ although its snapshot ends"
+    ):
         EndChecks(cluster).check_rest()
 
 
 @pytest.mark.parametrize(
     ("way", "window"),
-    [("_lags", OLD_LOG_LEFT), ("_went_another_way", OLD_LOG_LEFT), ("_takes_its_own", OWN_LOG_LEFT)],
+    [
+        ("_with_lagging_log", OLD_LOG_LEFT),
+        ("_with_diverged_log", OLD_LOG_LEFT),
+        ("_during_local_snapshot", OWN_LOG_LEFT),
+    ],
 )
 def test_a_server_that_dies_in_the_middle_of_a_snapshot_goes_on(cluster, way, window):
     assert window in WINDOWS

@@ -91,25 +91,25 @@ def test_a_follower_that_sends_entries_as_a_leader(busy):
 
     sends(busy, follower, other)
 
-    condemned(busy, "I1", "sends entries of term 2, which it does not lead")
+    condemned(busy, "I1", "sent entries in term 2 but is not the leader")
 
 
 @pytest.mark.parametrize(
     ("fields", "promise", "text"),
     [
-        ({"prev_log_entry": 3, "prev_log_term": 1}, "I2", "that its log of term 2 has not got"),
+        ({"prev_log_entry": 3, "prev_log_term": 1}, "I2", "which are not in its log for term 2"),
         (
             {"prev_log_entry": 1, "prev_log_term": 1, "entries": [Log(2, 2, data=b"other")]},
             "I3",
-            "has another log up to entry 2",
+            "differs from another log up to entry 2",
         ),
         (
             {"prev_log_entry": 1, "prev_log_term": 1, "entries": [Log(3, 2)]},
             "I9",
-            "sends entry 3 where 2 should be",
+            "sent entry 3 in place of entry 2",
         ),
         ({"prev_log_entry": 2, "prev_log_term": 2, "leader_commit_index": 3}, "I6", "with entries up to 2"),
-        ({"prev_log_entry": 9, "prev_log_term": 2, "leader_commit_index": 9}, "I6", "has committed 5"),
+        ({"prev_log_entry": 9, "prev_log_term": 2, "leader_commit_index": 9}, "I6", "own commit index is 5"),
     ],
 )
 def test_a_leader_that_sends_what_it_should_not(busy, fields, promise, text):
@@ -123,9 +123,9 @@ def test_a_leader_that_sends_what_it_should_not(busy, fields, promise, text):
 @pytest.mark.parametrize(
     ("response", "text"),
     [
-        ({"term": 9}, "answers in term 9"),
-        ({"term": 1, "success": True}, "accepts a request of term 2 in term 1"),
-        ({"term": 2, "success": True}, "acknowledged entry 8 of term 2, and its disk ends at 5"),
+        ({"term": 9}, "responded in term 9"),
+        ({"term": 1, "success": True}, "accepted a request from term 2 in term 1"),
+        ({"term": 2, "success": True}, "acknowledged entry 8 of term 2, but its durable log ends at 5"),
     ],
 )
 def test_an_answer_that_the_disk_does_not_back(busy, response, text):
@@ -151,20 +151,20 @@ def test_a_vote_that_is_not_on_disk(busy):
         RequestVoteResponse(header, 7, granted=True),
     )
 
-    condemned(busy, "I8", "grants n\\d term 7")
+    condemned(busy, "I8", "granted n\\d a vote in term 7")
 
 
 @pytest.mark.parametrize(
     ("transaction", "promise", "text"),
     [
         (Transaction(logs=[Log(9, 2)]), "I9", "a gap"),
-        (Transaction(logs=[Log(6, 1)]), "I3", "after one of term 2"),
-        (Transaction(logs=[Log(6, 7)]), "I8", "stores entry 6 of term 7"),
-        (Transaction(delete=(5, 5)), "I4", "drops entry 5, which is committed"),
+        (Transaction(logs=[Log(6, 1)]), "I3", "after an entry of term 2"),
+        (Transaction(logs=[Log(6, 7)]), "I8", "stored entry 6 of term 7"),
+        (Transaction(delete=(5, 5)), "I4", "truncated committed entry 5"),
         (
             Transaction(logs=[Log(6, 2, LogType.CONFIGURATION), Log(7, 2, LogType.CONFIGURATION)]),
             "I10",
-            "before 6 is committed",
+            "before configuration 6 was committed",
         ),
     ],
 )
@@ -184,7 +184,7 @@ def test_an_acknowledged_entry_that_is_dropped_in_the_same_term(busy):
 
     busy.judge.disk_changed(follower.id, Transaction(delete=(5, 5)))
 
-    condemned(busy, "I7", "acknowledged 5 in the same term 2")
+    condemned(busy, "I7", "acknowledging entry 5 in the same term 2")
 
 
 def test_a_state_machine_that_gets_an_entry_twice(busy):
@@ -201,7 +201,7 @@ def test_a_state_machine_that_skips_an_entry(busy):
 
     busy.judge.applied(follower, busy.judge.committed[5], None)
 
-    condemned(busy, "I5", "and never entry 4")
+    condemned(busy, "I5", "but skipped entry 4")
 
 
 def test_a_state_machine_that_gets_another_instant_than_the_others(busy):
@@ -213,7 +213,7 @@ def test_a_state_machine_that_gets_another_instant_than_the_others(busy):
         follower, Log(5, log.term, log.type, log.data, appended_at=1, encoded=log.encoded), None
     )
 
-    condemned(busy, "I5", "with another appended_at than others will")
+    condemned(busy, "I5", "with an appended_at that differs from the replicated value")
 
 
 def test_an_applied_index_that_is_ahead_of_a_restore(busy):
@@ -221,7 +221,7 @@ def test_an_applied_index_that_is_ahead_of_a_restore(busy):
 
     busy.judge.restoring(follower, SnapshotMeta("2-5-1", 5, 2, busy.judge.members, 1, 0))
 
-    condemned(busy, "I9", "says that entry 5 is applied, and begins to restore it")
+    condemned(busy, "I9", "reported entry 5 as applied before restoring")
 
 
 def test_a_leader_that_stores_an_entry_after_it_has_voted_in_a_later_term(busy):
@@ -230,7 +230,7 @@ def test_a_leader_that_stores_an_entry_after_it_has_voted_in_a_later_term(busy):
 
     busy.judge.disk_changed(first.id, Transaction(logs=(Log(6, 2),)))
 
-    condemned(busy, "I7", "has left term 2 by its disk, and goes on leading it")
+    condemned(busy, "I7", "still acting as the leader of term 2 after persisting a later term")
 
 
 def test_a_change_of_members_that_is_not_committed(busy):
@@ -240,7 +240,7 @@ def test_a_change_of_members_that_is_not_committed(busy):
 
     busy.judge.check_change("n1", future)
 
-    condemned(busy, "I11", "configuration 6 is in force: it is not committed")
+    condemned(busy, "I11", "configuration 6 is in effect, but it is not committed")
 
 
 def test_a_change_of_members_upon_another_configuration_than_it_names(busy):
@@ -249,19 +249,19 @@ def test_a_change_of_members_upon_another_configuration_than_it_names(busy):
     busy.judge.check_follows(6, 1)
     busy.judge.check_follows(6, 4)
 
-    condemned(busy, "I10", "was to be made upon configuration 4, and 1 was in force")
+    condemned(busy, "I10", "required configuration 4, but configuration 1 was in effect")
 
 
 def test_a_snapshot_that_is_older_than_the_question_for_it(busy):
     busy.judge.check_snapshot(busy.leader().raft, 5, 4)
 
-    condemned(busy, "I5", "at entry 5, and its snapshot ends at 4")
+    condemned(busy, "I5", "applied entry 5 .*, but the snapshot ends at 4")
 
 
 def test_a_command_that_was_refused_and_is_committed(busy):
     busy.judge.not_applied(PUT)
 
-    condemned(busy, "I11", "was refused, and is committed")
+    condemned(busy, "I11", "was rejected but is committed")
 
 
 def test_a_caller_that_is_not_woken(busy):
@@ -283,7 +283,7 @@ def test_a_future_that_changes_its_mind(busy):
     future._result = "something else"
     busy.judge.futures.check_all()
 
-    condemned(busy, "I11", "says 'something else' now")
+    condemned(busy, "I11", "to 'something else'")
 
 
 # ── planted bugs ──
@@ -292,7 +292,7 @@ def test_a_future_that_changes_its_mind(busy):
 def test_a_candidate_that_wins_with_its_own_vote(start, monkeypatch):
     monkeypatch.setattr(candidate, "is_elected", lambda configuration, votes: True)
 
-    condemned(start(), "I1", "voted for it", 5)
+    condemned(start(), "I1", "without a quorum", 5)
 
 
 @replaces_a_part
@@ -310,13 +310,13 @@ def test_a_leader_that_commits_entries_of_older_terms_by_counting(start, monkeyp
 def test_a_leader_that_commits_what_is_on_too_few_disks(start, monkeypatch):
     monkeypatch.setattr(inflight, "leader_commit_index", lambda now, matched, first: max(matched))
 
-    condemned(start(servers=5), "I6", "disks only", 5)
+    condemned(start(servers=5), "I6", "durable on only", 5)
 
 
 def test_a_vote_that_is_kept_in_memory(start, monkeypatch):
     monkeypatch.setattr(NodeState, "save_ballot", lambda self, ballot: setattr(self, "ballot", ballot))
 
-    condemned(start(), "I8", "goes by", 5)
+    condemned(start(), "I8", "is acting on", 5)
 
 
 def test_a_leader_that_ignores_its_lease(busy, monkeypatch):
@@ -324,7 +324,7 @@ def test_a_leader_that_ignores_its_lease(busy, monkeypatch):
 
     busy.partition([busy.leader()])
 
-    condemned(busy, "lease", "no majority answered for", 5)
+    condemned(busy, "lease", "without a response from a quorum", 5)
 
 
 def test_a_leader_that_ignores_its_lease_is_found_though_it_is_held_now_and_then(busy, monkeypatch):
@@ -333,7 +333,7 @@ def test_a_leader_that_ignores_its_lease_is_found_though_it_is_held_now_and_then
     old = busy.leader()
     busy.partition([old])
 
-    with pytest.raises(Violation, match="^lease: .*no majority answered for"):
+    with pytest.raises(Violation, match="^lease: .*without a response from a quorum"):
         for _ in range(10):
             busy.freeze(old)
             busy.run(0.001)
@@ -346,7 +346,7 @@ def test_a_follower_that_never_stands_for_election(busy, monkeypatch):
 
     busy.crash(busy.leader())
 
-    with pytest.raises(Violation, match="campaign: n\\d hears from nobody"):
+    with pytest.raises(Violation, match="campaign: n\\d did not start an election"):
         for _ in range(100):
             busy.run(0.05)
             busy.judge.timekeeper.tick()
@@ -363,7 +363,7 @@ def test_a_snapshot_that_was_lost_on_its_way_is_no_reason_not_to_stand(busy, mon
 
     busy.crash(leader)
 
-    with pytest.raises(Violation, match="campaign: n\\d hears from nobody"):
+    with pytest.raises(Violation, match="campaign: n\\d did not start an election"):
         for _ in range(100):
             busy.run(0.05)
             busy.judge.timekeeper.tick()
@@ -527,7 +527,7 @@ def test_a_replicator_that_is_not_poked(busy, monkeypatch):
     monkeypatch.setattr(Replicator, "poke", lambda self: None)
     monkeypatch.setattr(Replicator, "offer", lambda self, *of_entries: False)
 
-    with pytest.raises(Violation, match="latency: nothing is wrong|I14: .* nothing disturbs them"):
+    with pytest.raises(Violation, match="latency: .* on a healthy cluster|I14: .* form a healthy quorum"):
         busy.check()
 
 
@@ -542,7 +542,7 @@ def test_answers_that_go_to_the_wrong_callers(start, monkeypatch):
     cluster = start()
     cluster.client(rate=50, burst=20)
 
-    condemned(cluster, "I11", "was answered", 5)
+    condemned(cluster, "I11", "succeeded", 5)
 
 
 def test_a_future_that_two_can_finish(start, monkeypatch):
@@ -559,7 +559,7 @@ def test_a_future_that_two_can_finish(start, monkeypatch):
     cluster.run(0.2)
 
     future.try_set_exception(NotLeaderError("n1"))
-    with pytest.raises(Violation, match="I11: the future of .* said"):
+    with pytest.raises(Violation, match="I11: the future of .* changed its outcome"):
         cluster.check()
 
 
@@ -576,7 +576,7 @@ def test_a_server_that_stops_by_itself_and_leaves_a_thread(busy, monkeypatch):
 
     busy.apply(PUT)
 
-    condemned(busy, "I12", "stopped by itself and left threads", 8)
+    condemned(busy, "I12", "stopped itself and left threads", 8)
 
 
 def test_an_error_that_is_logged(busy, monkeypatch):
@@ -675,7 +675,7 @@ def test_a_restored_state_is_the_same_in_the_form_that_a_state_machine_gives_it(
 def test_unknown_situations_are_refused():
     coverage = Coverage()
 
-    with pytest.raises(ConfigError, match="'nonsense' is not a situation"):
+    with pytest.raises(ConfigError, match="unknown situation 'nonsense'"):
         coverage.reached("nonsense")
 
 

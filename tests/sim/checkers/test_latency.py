@@ -53,7 +53,7 @@ def test_an_answer_that_counts_from_its_arrival(cluster, monkeypatch):
     monkeypatch.setattr(Session, "heard", heard)
 
     with pytest.raises(
-        Violation, match=r"lease: n\d counts an answer of n\d from .* s after the latest question"
+        Violation, match=r"lease: n\d recorded contact with n\d at a time .* s after its latest request"
     ):
         cluster.run(2.0)
 
@@ -64,7 +64,7 @@ def test_a_peer_that_is_counted_for_what_it_has_not_got(cluster):
 
     leader.raft._node.context.leadership.sessions["n1" if leader.id != "n1" else "n2"].match_index = 99
 
-    with pytest.raises(Violation, match=r"I6: n\d counts n\d up to entry 99, and its disk ends at \d"):
+    with pytest.raises(Violation, match=r"I6: n\d has match index 99 for n\d, whose durable log ends at \d"):
         cluster.run(1.0)
 
 
@@ -72,7 +72,7 @@ def test_waiters_that_nobody_wakes(cluster, monkeypatch):
     cluster.leader()
     monkeypatch.setattr(Waiters, "notify", lambda waiters: None)
 
-    with pytest.raises(Violation, match=r"latency: who waited for entry \d+ on n\d went on"):
+    with pytest.raises(Violation, match=r"latency: the caller waiting for entry \d+ on n\d resumed"):
         cluster.check()
 
 
@@ -88,7 +88,7 @@ def test_a_barrier_that_is_through_at_its_commit(cluster, monkeypatch):
 
     monkeypatch.setattr(FsmRunner, "committed", too_early)
 
-    with pytest.raises(Violation, match=r"I11: a barrier of n\d was through before \d commands"):
+    with pytest.raises(Violation, match=r"I11: a barrier on n\d completed before \d earlier commands"):
         cluster.check()
 
 
@@ -104,7 +104,7 @@ def test_streams_that_end_again_and_again(cluster, monkeypatch):
     monkeypatch.setattr(NodeLog, "stage", forgetful)
 
     # Whichever judge is first: it asks the store for what it has not written yet, and its streams end.
-    seen = r"nothing is wrong, and n\d began \d+ streams|I9: n\d requested entry|entries too many in memory"
+    seen = r"n\d opened \d+ streams to its peers|I9: n\d requested entry|excess (bytes of )?entries in memory"
     with pytest.raises(Violation, match=seen):
         cluster.check()
 
@@ -116,7 +116,7 @@ def test_a_server_that_came_back_and_missed_the_last_news(cluster, monkeypatch):
     catch_up = FsmRunner.apply_up_to
     monkeypatch.setattr(FsmRunner, "apply_up_to", lambda runner, last: catch_up(runner, last - 1))
 
-    with pytest.raises(Violation, match=r"latency: n\d came back, and has not applied entry \d+ after"):
+    with pytest.raises(Violation, match=r"latency: n\d has not applied entry \d+ within .* s of its return"):
         cluster.check()
 
 
@@ -124,7 +124,7 @@ def test_a_leader_that_refuses_commands_for_good(cluster, monkeypatch):
     monkeypatch.setattr(Transfers, "_clear", lambda transfers: setattr(transfers, "_deadline", inf))
     cluster.leader()
 
-    with pytest.raises(Violation, match=r"n\d could not hand over"):
+    with pytest.raises(Violation, match=r"n\d failed to transfer leadership"):
         cluster.check()
 
 
@@ -148,7 +148,7 @@ def test_commands_in_the_queue_that_nobody_answers_at_the_end(cluster, monkeypat
     close = ProposalQueue.close
     monkeypatch.setattr(ProposalQueue, "close", lambda queue, error: close(queue, error)[:0])
 
-    with pytest.raises(Violation, match=r"I12: the shutdown of n\d left 6 futures"):
+    with pytest.raises(Violation, match=r"I12: the shutdown of n\d left 6 pending futures"):
         end_at_work(cluster, half_applied=False)
 
 
@@ -156,7 +156,7 @@ def test_commands_in_the_queue_that_nobody_answers_at_the_end(cluster, monkeypat
 def test_a_batch_at_hand_that_nobody_answers_at_the_end(cluster, monkeypatch):
     monkeypatch.setattr(FsmRunner, "_dispose", lambda runner, event: None)
 
-    with pytest.raises(Violation, match=r"I12: the shutdown of n\d left \d futures"):
+    with pytest.raises(Violation, match=r"I12: the shutdown of n\d left \d pending futures"):
         end_at_work(cluster, half_applied=True)
 
 
@@ -168,14 +168,14 @@ def test_a_snapshot_that_is_done_as_the_server_ends_and_that_nobody_tells(cluste
     )
     cluster.apply(encode_command("x", ("put", "1")))  # or there would be nothing to take one of
 
-    with pytest.raises(Violation, match=r"I12: n\d has ended, and who asked it for a snapshot has no answer"):
+    with pytest.raises(Violation, match=r"I12: n\d has shut down, but a snapshot request is still pending"):
         end_at_work(cluster, half_applied=False)
 
 
 def test_committed_commands_that_are_said_to_be_not_applied(cluster, monkeypatch):
     monkeypatch.setattr(fsm_runner, "RaftShutdownError", lambda **unused: RaftShutdownError())
 
-    with pytest.raises(Violation, match=r"I11: .* failed as not applied, and is committed as entry \d+"):
+    with pytest.raises(Violation, match=r"I11: .* was reported as not applied but is committed as entry \d+"):
         end_at_work(cluster, half_applied=True)
 
 
@@ -184,7 +184,7 @@ def test_a_removed_server_that_is_never_brought_up_to_date_again(monkeypatch):
 
     with (
         SimCluster(3, 6) as cluster,
-        pytest.raises(Violation, match=r"I14: n\d removed n\d, and cannot add it again"),
+        pytest.raises(Violation, match=r"I14: n\d removed n\d and failed to add it again"),
     ):
         cluster.check()
 
@@ -249,7 +249,9 @@ def test_readers_in_a_crowd_who_get_an_old_answer(cluster, monkeypatch):
     cluster.run(0.5)
     monkeypatch.setattr(Reader, "_ask_leader", lambda reader: ask_leader(reader) - 1)
 
-    with pytest.raises(Violation, match=r"I13: n\d may read at entry \d+, and \d+ was committed before"):
+    with pytest.raises(
+        Violation, match=r"I13: n\d returned read index \d+, but entry \d+ was committed before"
+    ):
         Crowds(cluster, cluster.judge.broken).check_crowd(leader)
 
 
@@ -279,7 +281,7 @@ def test_a_leader_that_begins_anew_with_every_question(cluster, monkeypatch):
     monkeypatch.setattr(ReadRounds, "_ask", put_off)
     others = [server for server in cluster.servers.values() if server is not leader]
 
-    with pytest.raises(Violation, match=r"latency: n\d was asked whether it leads, again and again"):
+    with pytest.raises(Violation, match=r"latency: n\d completed none of its first verify_leader"):
         Crowds(cluster, cluster.judge.broken)._check_steady_questions(leader, others)
 
 
@@ -289,9 +291,7 @@ def test_a_question_that_is_cut_to_the_least_patient_reader(cluster, monkeypatch
     monkeypatch.setattr(read_index, "max", min, raising=False)
     others = [server for server in cluster.servers.values() if server is not leader]
 
-    with pytest.raises(
-        Violation, match=r"latency: n\d was asked for reads again and again, and the first waits"
-    ):
+    with pytest.raises(Violation, match=r"latency: n\d did not complete its first read within"):
         Crowds(cluster, cluster.judge.broken)._check_steady_questions(leader, others)
 
 
@@ -305,7 +305,7 @@ def test_a_second_asker_for_a_snapshot_who_is_forgotten(cluster, monkeypatch):
         lambda snapshotter, future: asked.append(future) or len(asked) > 1 or ask(snapshotter, future),
     )
 
-    with pytest.raises(Violation, match=r"I11: 2 of 3 who asked n\d for a snapshot have no answer"):
+    with pytest.raises(Violation, match=r"I11: 2 of 3 snapshot requests on n\d did not complete"):
         Crowds(cluster, cluster.judge.broken).check_snapshots(leader)
 
 
@@ -314,7 +314,9 @@ def test_room_for_questions_of_programs_that_is_never_given_back(cluster, monkey
     cluster.run(0.5)
     monkeypatch.setattr(Questions, "_forget_asked", lambda questions: None)
 
-    with pytest.raises(Violation, match=r"I11: n\d asked n\d question 0 of 32, and got NotDeliveredError"):
+    with pytest.raises(
+        Violation, match=r"I11: application RPC 0 of 32 from n\d to n\d returned NotDeliveredError"
+    ):
         Crowds(cluster, cluster.judge.broken).check_programs(leader)
 
 
@@ -323,9 +325,7 @@ def test_a_leader_that_wakes_up_and_forgets_who_has_asked(cluster, monkeypatch):
     cluster.run(0.5)
     monkeypatch.setattr(ReadRounds, "end", lambda rounds, make_error: None)
 
-    with pytest.raises(
-        Violation, match=r"I11: n\d woke up, and \d questions that it was asked have no answer"
-    ):
+    with pytest.raises(Violation, match=r"I11: \d calls on n\d did not complete after it resumed"):
         Crowds(cluster, cluster.judge.broken).check_waking()
 
 
@@ -335,7 +335,9 @@ def test_a_candidate_that_is_elected_without_a_need(monkeypatch):
         cluster.run(0.5)
         monkeypatch.setattr(NodeContext, "current_leader", lambda node: None)
 
-        with pytest.raises(Violation, match=r"office: n\d stood for election, and n\d was well in term"):
+        with pytest.raises(
+            Violation, match=r"office: the term changed .* after n\d campaigned while n\d was healthy"
+        ):
             Exercises(cluster, cluster.judge.broken).check_needless_candidate(leader)
 
 
@@ -343,5 +345,5 @@ def test_a_leader_that_needs_also_those_who_are_lost(cluster, monkeypatch):
     monkeypatch.setattr(timing, "majority_contact", min)
     cluster.crash(next(server for server in cluster.servers.values() if server is not cluster.leader()))
 
-    with pytest.raises(Violation, match="office: now, the others had 4 leaders, and none stayed"):
+    with pytest.raises(Violation, match="office: now, 4 consecutive leaders lost leadership"):
         Survival(cluster, cluster.judge.broken)._check_keeps_leader("now")

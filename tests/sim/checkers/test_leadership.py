@@ -45,7 +45,7 @@ def test_a_cluster_that_is_well_passes_them_all(cluster, offices):
 def test_followers_that_forget_whom_they_hear(cluster, offices, monkeypatch):
     monkeypatch.setattr(Follower, "_election_at", lambda follower: follower._since + follower._patience)
 
-    with pytest.raises(Violation, match="office: nothing is under way, and 4 times in a row somebody stood"):
+    with pytest.raises(Violation, match="office: the cluster is idle, but a server campaigned in each of 4"):
         offices._check_nobody_stands()
 
 
@@ -67,7 +67,7 @@ def test_servers_that_never_heard_of_their_removal_may_stand():
 def test_voters_who_listen_to_one_that_hears_nobody(cluster, offices, monkeypatch):
     monkeypatch.setattr(rpc_handlers, "may_be_heard", lambda members, leader, candidate, is_transfer: True)
 
-    with pytest.raises(Violation, match=r"office: n\d hears nobody, and n\d has followed it to term \d"):
+    with pytest.raises(Violation, match=r"office: n\d cannot receive messages, but n\d adopted its term \d"):
         offices._check_deaf(random.Random(1))
 
 
@@ -75,7 +75,7 @@ def test_a_leader_that_gives_way_to_who_was_removed(cluster, offices, monkeypatc
     monkeypatch.setattr(Peers, "is_leaving", lambda peers, session: False)
 
     with pytest.raises(
-        Violation, match=r"office: n\d was removed while it was away, and n\d has followed it"
+        Violation, match=r"office: n\d was removed while it was unavailable, but n\d adopted its term"
     ):
         offices._check_removed_meanwhile(random.Random(1))
 
@@ -83,5 +83,5 @@ def test_a_leader_that_gives_way_to_who_was_removed(cluster, offices, monkeypatc
 def test_a_leader_that_tells_nobody_to_stand(cluster, offices, monkeypatch):
     monkeypatch.setattr(Transfers, "_tell", lambda transfers, target: None)
 
-    with pytest.raises(Violation, match="transfer: nothing is wrong, and 4 times nobody could hand over"):
+    with pytest.raises(Violation, match="transfer: 4 leadership transfers failed on a healthy cluster"):
         offices.check_hands_over(random.Random(1))

@@ -62,7 +62,7 @@ def test_it_rejects(history):
 
     assert found is not None
     assert found.key == "x"
-    assert "no order explains" in str(found)
+    assert "is not linearizable" in str(found)
 
 
 def simulated(rng, count, unknown):
@@ -114,7 +114,7 @@ def test_of_a_history_that_cannot_be_decided_the_beginning_is(wrong):
         cluster.history = early + hopeless + late
 
         if wrong:
-            with pytest.raises(Violation, match="no order explains"):
+            with pytest.raises(Violation, match="is not linearizable"):
                 cluster.check_history()
         else:
             cluster.check_history()

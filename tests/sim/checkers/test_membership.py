@@ -59,8 +59,8 @@ def trust_itself(rounds):
 @pytest.mark.parametrize(
     ("kind", "question", "text"),
     [
-        (Kind.READ, lambda raft: raft.read_index(3), "was committed before it was asked"),
-        (Kind.VERIFY, lambda raft: raft.verify_leader(), "had left it"),
+        (Kind.READ, lambda raft: raft.read_index(3), "was committed before the call"),
+        (Kind.VERIFY, lambda raft: raft.verify_leader(), "no majority of .* was still in that term"),
     ],
 )
 def test_a_leader_that_asks_nobody_whether_it_leads(cluster, monkeypatch, kind, question, text):
@@ -88,7 +88,7 @@ def test_a_read_that_does_not_wait_for_the_state_machine(cluster, monkeypatch):
 
     on(slow, Kind.READ, cluster, lambda raft: raft.read_index(3))
 
-    condemned(cluster, "I13", "its FSM has not got")
+    condemned(cluster, "I13", "its FSM has not applied")
 
 
 def test_a_transfer_that_succeeds_when_the_target_was_told(cluster, monkeypatch):
@@ -101,7 +101,7 @@ def test_a_transfer_that_succeeds_when_the_target_was_told(cluster, monkeypatch)
 
     on(leader, Kind.TRANSFER, cluster, lambda raft: raft.leadership_transfer(target), target)
 
-    condemned(cluster, "transfer", f"handed over to {target}")
+    condemned(cluster, "transfer", f"successful leadership transfer to {target}")
 
 
 def test_two_changes_under_way(cluster, monkeypatch):
@@ -112,7 +112,7 @@ def test_two_changes_under_way(cluster, monkeypatch):
     for other in [server for server in cluster.servers.values() if server is not leader]:
         leader.raft.demote_voter(other.id, force=True)
 
-    condemned(cluster, "I10", "before 4 is committed")
+    condemned(cluster, "I10", "before configuration 4 was committed")
 
 
 def test_a_change_before_an_entry_of_the_term_is_committed(cluster, monkeypatch):
@@ -122,7 +122,7 @@ def test_a_change_before_an_entry_of_the_term_is_committed(cluster, monkeypatch)
 
     new.raft.add_nonvoter("n9", "n9:1")
 
-    condemned(cluster, "I10", "has committed no entry of it")
+    condemned(cluster, "I10", "before committing an entry of its term")
 
 
 def test_a_change_of_two_voters_at_once(cluster, monkeypatch):
@@ -133,7 +133,7 @@ def test_a_change_of_two_voters_at_once(cluster, monkeypatch):
 
     cluster.leader().raft.add_nonvoter("n8", "n8:1")
 
-    condemned(cluster, "I10", "changes n8, n9 at once")
+    condemned(cluster, "I10", "changes several voters at once: n8, n9")
 
 
 def test_a_configuration_that_is_not_rolled_back(cluster, monkeypatch):
@@ -148,7 +148,7 @@ def test_a_configuration_that_is_not_rolled_back(cluster, monkeypatch):
 
     cluster.heal()
 
-    condemned(cluster, "I10", "goes by configuration .* and its log says")
+    condemned(cluster, "I10", "is using configuration .* but the latest configuration in its log is")
 
 
 def test_a_candidate_that_goes_by_another_configuration_than_its_log(cluster):
@@ -156,7 +156,7 @@ def test_a_candidate_that_goes_by_another_configuration_than_its_log(cluster):
 
     cluster.judge.member_watch.stands(leader.id, cluster.judge.seen(leader.id), Configuration())
 
-    condemned(cluster, "I10", "goes by .* and its log says")
+    condemned(cluster, "I10", "is using .* but the latest configuration in its log is")
 
 
 def test_a_leader_that_stays_in_office_without_a_vote(cluster, monkeypatch):
@@ -165,7 +165,7 @@ def test_a_leader_that_stays_in_office_without_a_vote(cluster, monkeypatch):
 
     leader.raft.remove_server(leader.id)
 
-    condemned(cluster, "lease", "has committed that it votes no more")
+    condemned(cluster, "lease", "after committing its own demotion or removal")
 
 
 def test_a_member_without_a_vote_that_leads(cluster):
@@ -176,7 +176,7 @@ def test_a_member_without_a_vote_that_leads(cluster):
 
     cluster.judge.offices.elected(server, cluster.judge.seen(server.id), 99)
 
-    condemned(cluster, "I1", "no vote by its own log", 0.001)
+    condemned(cluster, "I1", "not a voter in its own configuration", 0.001)
 
 
 @pytest.mark.parametrize("is_broken", [False, True], ids=["as it is", "a leader that asks nobody"])

@@ -119,7 +119,8 @@ class Aliased(Numbering):
 def test_a_snapshot_that_forgets_what_only_answers_show():
     live_through(Numbering)
     with pytest.raises(
-        Violation, match=r"I5: the answers of n\d and n\d to entry \d+ differ: .* Does the snapshot"
+        Violation,
+        match=r"I5: n\d and n\d returned different results for entry \d+: .* Check that the snapshot",
     ):
         live_through(Forgetful)
 
@@ -149,7 +150,9 @@ class ForgetfulAndPicky(Picky, Forgetful):
 
 def test_a_command_that_is_refused_is_one_that_was_applied():
     live_through(Picky)
-    with pytest.raises(Violation, match=r"I5: the answers of n\d and n\d to entry \d+ differ: ValueError"):
+    with pytest.raises(
+        Violation, match=r"I5: n\d and n\d returned different results for entry \d+: ValueError"
+    ):
         live_through(ForgetfulAndPicky)
 
 

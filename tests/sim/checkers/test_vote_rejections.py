@@ -26,7 +26,7 @@ QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout
 VOTE = RequestVoteRequest, RequestVoteResponse
 PRE_VOTE = RequestPreVoteRequest, RequestPreVoteResponse
 TERM = 50
-NO_REASON = "nothing on its disk is against it; it has answered no leader"
+NO_REASON = "no reason found on its disk; it has never responded to a leader"
 
 
 @pytest.fixture
@@ -48,19 +48,25 @@ def reason(cluster, voter, kind, ballot, candidate, ahead):
     refusals.answered(2.0, voter.id, seen, request, kind[1](header, ballot.term, False))
     seen.ballot = durable
     [line] = refusals.lines([candidate])
-    return line.split(" refused: ")[1]
+    return line.split(" rejected: ")[1]
 
 
 @pytest.mark.parametrize(
     ("kind", "ballot", "candidate", "ahead", "expected"),
     [
         (VOTE, Ballot(TERM + 1), "n1", 0, f"it is in term {TERM + 1}"),
-        (VOTE, Ballot(TERM, "n2"), "n1", 0, "it has voted for n2"),
+        (VOTE, Ballot(TERM, "n2"), "n1", 0, "it already voted for n2"),
         (PRE_VOTE, Ballot(TERM, "n2"), "n1", 0, NO_REASON),
         (VOTE, Ballot(TERM), "n1", -1, r"its log ends at entry \d+ of term \d+, the candidate's at .*"),
-        (VOTE, Ballot(TERM), "stranger", 0, r"by its configuration \d+ stranger has no vote"),
+        (VOTE, Ballot(TERM), "stranger", 0, r"stranger is not a voter in its configuration \d+"),
         (VOTE, Ballot(TERM), "stranger", 1, NO_REASON),
-        (VOTE, Ballot(TERM, newborn=Newborn(1, 9)), "n1", 0, "its disk was empty, and it has not caught up"),
+        (
+            VOTE,
+            Ballot(TERM, newborn=Newborn(1, 9)),
+            "n1",
+            0,
+            "it started with an empty disk and has not caught up",
+        ),
         (VOTE, Ballot(TERM, newborn=Newborn(1, 9, LogPosition(1, 1))), "n1", 0, NO_REASON),
     ],
 )
@@ -71,7 +77,7 @@ def test_the_reason_is_one_that_counts(cluster, kind, ballot, candidate, ahead, 
 
 
 def test_a_leader_refuses_because_it_leads(cluster):
-    assert reason(cluster, cluster.leader(), PRE_VOTE, Ballot(TERM - 1), "n1", 0) == "it leads"
+    assert reason(cluster, cluster.leader(), PRE_VOTE, Ballot(TERM - 1), "n1", 0) == "it is the leader"
 
 
 @replaces_a_part
@@ -85,7 +91,7 @@ def test_who_refuses_for_no_reason_is_not_said_to_hear_a_leader_that_is_long_dea
         Survival(cluster, cluster.judge.broken)._check_goes_on("while they stand")
 
     told = re.findall(
-        rf"(n\d) to (n\d) at ([\d.]+): .* refused: nothing on its disk .* leader, {leader.id}, ([\d.]+) s before",
+        rf"(n\d) to (n\d) at ([\d.]+): .* rejected: no reason found .* leader {leader.id} ([\d.]+) s earlier",
         str(caught.value),
     )
     first, second = sorted(set(cluster.servers) - {leader.id})

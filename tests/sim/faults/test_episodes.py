@@ -244,7 +244,7 @@ def test_a_majority_without_a_leader_is_noticed(monkeypatch):
         stage.lose(first, Loss.KILLED)
         stage.aftermath.check_leader(stage.well)
 
-    with pytest.raises(Violation, match=r"I14: .* n\d, n\d are enough, and have no leader"):
+    with pytest.raises(Violation, match=r"I14: .* n\d, n\d should be able to elect a leader, but no leader"):
         play(story)
 
 
@@ -269,7 +269,7 @@ def test_a_leader_that_goes_for_an_old_message_is_noticed(monkeypatch):
         monkeypatch.setattr(leader, "leaders_term", lambda rpc: 2**40)
         stage.aftermath.check_office(stage.well, lambda: stage.echo(Random(1)))
 
-    with pytest.raises(Violation, match="office: .* none stayed"):
+    with pytest.raises(Violation, match="office: .* consecutive leaders lost leadership"):
         play(story)
 
 
@@ -283,7 +283,7 @@ def test_a_question_that_a_deposed_leader_forgets_is_noticed(monkeypatch):
         stage.pause(0.01)
         stage.aftermath.check_answers()
 
-    with pytest.raises(Violation, match=r"I11: .* a change of n\d has no answer"):
+    with pytest.raises(Violation, match=r"I11: .* a change call on n\d is still pending"):
         play(story)
 
 
@@ -313,7 +313,7 @@ def test_a_start_that_waits_for_a_leader_to_finish_its_work_is_noticed(monkeypat
         while stage.interrupt(server, 1):
             pass
 
-    with pytest.raises(Violation, match="start: .* n4 has caught up with its past, and does not vote yet"):
+    with pytest.raises(Violation, match="start: .* n4 has reached its catch-up target and still cannot vote"):
         play(story)
 
 
@@ -325,7 +325,7 @@ def test_a_start_from_an_older_snapshot_is_noticed(monkeypatch):
         raft.snapshot().result(1)
         monkeypatch.setattr(node, "restore_newest", lambda *arguments: None)
 
-        with pytest.raises(Violation, match="start: n1 has a snapshot of entry 3, and starts from 0"):
+        with pytest.raises(Violation, match="start: n1 has a snapshot at entry 3 but started from entry 0"):
             cluster.restart("n1")
 
 
@@ -337,7 +337,7 @@ def test_a_term_that_is_begun_without_pre_votes_is_noticed(monkeypatch):
         cluster.partition([alone])
 
         with pytest.raises(
-            Violation, match=r"office: n\d begins term 3, and of .* only \['n\d'\] would vote"
+            Violation, match=r"office: n\d started term 3 without a pre-vote quorum .* pre-votes: \['n\d'\]"
         ):
             cluster.run(1)
 
@@ -346,7 +346,7 @@ def test_a_term_that_is_begun_without_pre_votes_is_noticed(monkeypatch):
 def test_a_candidate_that_only_says_it_was_sent_is_noticed(monkeypatch):
     make = candidate.Candidate.__init__
     monkeypatch.setattr(candidate.Candidate, "__init__", lambda self, context: make(self, context, True))
-    noticed = pytest.raises(Violation, match="says that it was told to stand in term 2: it was not")
+    noticed = pytest.raises(Violation, match="claimed a leadership transfer in term 2 but received no")
 
     with SimCluster(3, 1, config=replace(QUICK, pre_vote=False)) as cluster, noticed:
         cluster.run(1)

@@ -130,7 +130,7 @@ def test_the_judge_sees_an_answer_with_another_state_right_behind_it(cluster, mo
     cluster.run(0.1)
     cluster.scheduler.spawn("operator", lambda: restore_judged(cluster, leader, BACKUP))
 
-    with pytest.raises(Violation, match=r"I13.*about to get another state"):
+    with pytest.raises(Violation, match=r"I13.*due to restore another state"):
         cluster.run(1.0)
 
 

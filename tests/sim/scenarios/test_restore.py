@@ -68,7 +68,7 @@ def test_a_state_may_be_restored_in_another_form_than_the_state_machine_writes(s
     if is_the_same:
         cluster.check()
     else:
-        with pytest.raises(Violation, match="I5: .* keeps another state than was restored"):
+        with pytest.raises(Violation, match="I5: .* differs from the user restore"):
             cluster.check()
 
 
@@ -98,7 +98,7 @@ def test_the_judge_misses_a_restore_that_clients_saw_and_nobody_made(start):
     cluster.run(1)
     cluster.restores.clear()
 
-    with pytest.raises(AssertionError, match="no order explains"):
+    with pytest.raises(AssertionError, match="is not linearizable"):
         cluster.check()
 
 
@@ -269,7 +269,7 @@ def test_who_gives_up_for_what_is_not_committed_is_blamed(start, monkeypatch):
     cluster.partition([third])  # before the no-op of the new leader has reached it
     cluster.run_until(lambda: not old.is_serving)
 
-    with pytest.raises(Violation, match="stopped by itself"):
+    with pytest.raises(Violation, match="stopped itself"):
         cluster.check()
 
 

@@ -144,7 +144,7 @@ def test_one_that_does_wait_for_them_is_noticed_at_rest(monkeypatch):
         wipe_beside_a_longer_log(story)
         cluster.network.mend(story)
 
-        with pytest.raises(Violation, match=r"rest: .* n\d has lost its disk, and does not vote yet"):
+        with pytest.raises(Violation, match=r"rest: .* n\d lost its disk and cannot vote yet"):
             EndChecks(cluster).check_rest()
 
 
