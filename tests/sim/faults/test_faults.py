@@ -233,7 +233,7 @@ def test_a_truncated_store_is_refused_and_an_emptied_one_opens():
     disk, _ = filled_disk()
     disk.is_truncated = True
 
-    with pytest.raises(CorruptStoreError, match="shorter"):
+    with pytest.raises(CorruptStoreError, match="is truncated"):
         SimStore(disk, SimRuntime(disk._scheduler, Group("n1")))
 
     disk.wipe()
@@ -408,7 +408,7 @@ def test_every_kind_has_its_name_and_says_what_it_does():
 
 
 def test_an_unknown_profile_lists_the_known_ones():
-    with pytest.raises(ConfigError, match=r"no profile 'calm': there are crashes, partitions"):
+    with pytest.raises(ConfigError, match=r"unknown profile 'calm'; choose from crashes, partitions"):
         draw_faults(random.Random(1), "calm")
 
 
