@@ -106,7 +106,7 @@ def changes(before, now):
     found = call_changes(before["parameters"], now["parameters"])
     if before["kind"] == "function":
         return found
-    found += [f"  is no longer a {base}" for base in before["is a"] if base not in now["is a"]]
+    found += [f" is no longer a {base}" for base in before["is a"] if base not in now["is a"]]
     found += [
         f".{method} is now abstract: give it a default implementation"
         for method in now["abstract"]
