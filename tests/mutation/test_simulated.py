@@ -1,4 +1,4 @@
-"""The planted bugs fit the library as it is, and some are caught here and now."""
+"""Tests that the mutants apply to the current library, and that the runner classifies them correctly."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ def named(name: str) -> Mutant:
     return next(mutant for mutant in MUTANTS if mutant.name == name)
 
 
-def test_there_are_enough_and_each_has_its_own_name():
+def test_catalogue_has_enough_mutants_with_unique_names():
     assert len(MUTANTS) >= 100
     assert sum(mutant.threads for mutant in MUTANTS) >= 12
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_fits_the_library_and_has_no_stale_references(mutant):
+def test_mutant_applies_and_has_no_stale_references(mutant):
     assert stale_references(mutant) == []
 
 
@@ -88,7 +88,7 @@ def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(capsys):
         replace(working, name="NameError", after=f"{indent}renamed()", also=()),
         replace(working, name="AttributeError", after=f"{indent}self.renamed()", also=()),
     ]
-    runner = Runner(mutants, most_seeds=20, seconds=1.0, jobs=1)
+    runner = Runner(mutants, max_seeds=20, seconds=1.0, jobs=1)
     for record in runner.records.values():
         record.tried, record.calm = QUICK_SEED, False
 
@@ -96,22 +96,22 @@ def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(capsys):
 
     assert not report(runner)
     output = capsys.readouterr().out
-    assert "0 escape, 3 are broken" in output
+    assert "0 escaped, 3 broken" in output
     for error, record in runner.records.items():
         assert (record.caught, record.tried) == (None, QUICK_SEED + 1)
         assert f"BROKEN: {error}: {error}" in output
 
 
-def test_an_edit_must_fit_exactly_once():
+def test_edit_must_match_exactly_once():
     for before in ("this text is nowhere", "import"):
-        with pytest.raises(DoesNotFitError, match=r"state\.py holds the text to replace"):
+        with pytest.raises(DoesNotFitError, match=r"state\.py contains the text to replace"):
             mutated_files(Mutant("wrong", "core/state/node_state.py", before, "", "nothing"))
 
 
 @pytest.mark.slow
-def test_is_caught_within_few_seeds():
-    name = "adopted-term-not-saved"  # one is enough here: `make mutants` tries them all
-    runner = Runner([named(name)], most_seeds=20, seconds=1.0, jobs=1)
+def test_mutant_is_caught_within_a_few_seeds():
+    name = "adopted-term-not-saved"  # One mutant is enough here, because `make mutants` runs them all.
+    runner = Runner([named(name)], max_seeds=20, seconds=1.0, jobs=1)
     runner.records[name].tried = QUICK_SEED
 
     runner.run()
@@ -120,11 +120,11 @@ def test_is_caught_within_few_seeds():
 
 
 @pytest.mark.slow
-def test_what_changes_nothing_is_not_caught():
+def test_harmless_mutant_is_not_caught():
     harmless = Mutant(
         "harmless", "core/state/node_state.py", "import struct\n", "import struct  # as before\n", "nothing"
     )
-    runner = Runner([harmless], most_seeds=QUICK_SEED + 1, seconds=1.0, jobs=1)
+    runner = Runner([harmless], max_seeds=QUICK_SEED + 1, seconds=1.0, jobs=1)
     runner.records["harmless"].tried = QUICK_SEED
 
     runner.run()

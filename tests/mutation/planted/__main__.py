@@ -1,4 +1,4 @@
-"""``python -m tests.mutation.planted``: plant every bug of the catalogue, and see whether its tests find it."""
+"""Run each mutant in the catalogue against its tests, and report which mutants they catch."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from tests.mutation.simulated.staleness import reference_error
 
 from .catalogue import SUITES
 
-HANGS = 300
-"""Seconds after which tests count as having found something."""
-_NEVER_END = "its tests never end"
+TIMEOUT = 300
+"""The seconds after which the tests are considered hung, which counts as catching the mutant."""
+_TIMED_OUT = "the tests timed out"
 
 
 class BrokenMutantError(Exception):
@@ -27,9 +27,9 @@ class BrokenMutantError(Exception):
 
 
 def main(arguments: list[str]) -> int:
-    """Run, print a line for each; 0 if all are found."""
+    """Run the selected mutants and print a line for each. Return 0 if all are caught."""
     parser = argparse.ArgumentParser(prog="tests.mutation.planted", description=__doc__)
-    parser.add_argument("names", nargs="*", help="only bugs whose name holds one of these")
+    parser.add_argument("names", nargs="*", help="run only mutants whose name contains one of these")
     names = parser.parse_args(arguments).names
     chosen = [
         (mutant, suite.tests)
@@ -38,29 +38,30 @@ def main(arguments: list[str]) -> int:
         if not names or any(name in mutant.name for name in names)
     ]
     if not chosen:
-        print(f"no bug is called anything like {' or '.join(names)}", file=sys.stderr)
+        print(f"no mutant name contains {' or '.join(names)}", file=sys.stderr)
         return 2
     survivors, broken = [], []
     finders: dict[tuple[str, ...], list[str]] = defaultdict(list)
     for mutant, tests in chosen:
-        # What found the last ones first: neighbours in the catalogue break the same promises.
+        # Run the tests that caught the previous mutants first, because neighboring mutants tend to break the
+        # same behavior.
         try:
-            found_by = look_for(mutant, (*reversed(finders[tests]), *tests))
+            caught_by = find_failing_test(mutant, (*reversed(finders[tests]), *tests))
         except BrokenMutantError as error:
             print(f"{mutant.name}: BROKEN: {error}", flush=True)
             broken.append(mutant.name)
             continue
-        print(f"{mutant.name}: {found_by or 'NOT FOUND'}", flush=True)
-        if not found_by:
+        print(f"{mutant.name}: {caught_by or 'ESCAPED'}", flush=True)
+        if not caught_by:
             survivors.append(mutant.name)
-        elif found_by != _NEVER_END and found_by not in finders[tests]:
-            finders[tests].append(found_by)
-    print(f"{len(chosen) - len(survivors) - len(broken)} of {len(chosen)} found, {len(broken)} broken")
+        elif caught_by != _TIMED_OUT and caught_by not in finders[tests]:
+            finders[tests].append(caught_by)
+    print(f"{len(chosen) - len(survivors) - len(broken)} of {len(chosen)} caught, {len(broken)} broken")
     return 1 if survivors or broken else 0
 
 
-def look_for(mutant: Mutant, tests: tuple[str, ...]) -> str:
-    """Return the test that finds the bug in a copy of the project, or "" if none does.
+def find_failing_test(mutant: Mutant, tests: tuple[str, ...]) -> str:
+    """Return the test that catches ``mutant`` in a copy of the project, or "" if none does.
 
     Raises:
         BrokenMutantError: If the tests fail because the mutant refers to something that does not exist.
@@ -75,14 +76,15 @@ def look_for(mutant: Mutant, tests: tuple[str, ...]) -> str:
         environment = {**os.environ, "PYTHONPATH": folder}
         try:
             done = subprocess.run(
-                command, cwd=home, env=environment, capture_output=True, text=True, timeout=HANGS
+                command, cwd=home, env=environment, capture_output=True, text=True, timeout=TIMEOUT
             )
         except subprocess.TimeoutExpired:
-            return _NEVER_END
+            return _TIMED_OUT
         if done.returncode and (error := reference_error(done.stdout + done.stderr)):
             raise BrokenMutantError(error)
-        if "Timeout (" in done.stdout + done.stderr:  # pytest's own, which ends the process
-            return _NEVER_END
+        # This is pytest's own timeout, which terminates the process.
+        if "Timeout (" in done.stdout + done.stderr:
+            return _TIMED_OUT
         if done.returncode not in (0, 1):
             raise RuntimeError(f"{mutant.name}: pytest could not run:\n{done.stdout}{done.stderr}")
         failed = [

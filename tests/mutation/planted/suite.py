@@ -1,4 +1,4 @@
-"""The form of the catalogue."""
+"""The structure of the mutant catalogue."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from tests.mutation.simulated.mutant import Mutant
 
 
 class Suite(NamedTuple):
-    """Bugs in one part, and the tests that are to find them.
+    """The mutants for one component, and the tests that must catch them.
 
     Attributes:
-        bugs: (name, file below ``pyraft/``, text before, text after).
+        bugs: Tuples of name, path relative to ``pyraft/``, original text and replacement text.
     """
 
     promise: str
@@ -20,5 +20,5 @@ class Suite(NamedTuple):
 
     @property
     def mutants(self) -> list[Mutant]:
-        """The bugs in the simulator's form."""
+        """The bugs as ``Mutant`` objects."""
         return [Mutant(name, file, before, after, self.promise) for name, file, before, after in self.bugs]

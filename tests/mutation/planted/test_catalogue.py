@@ -1,10 +1,10 @@
-"""The planted bugs fit the library as it is, and what plants them tells a bug from none."""
+"""Tests that the mutants apply to the current library, and that the runner classifies them correctly."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.mutation.planted.__main__ import look_for, main
+from tests.mutation.planted.__main__ import find_failing_test, main
 from tests.mutation.planted.catalogue import SUITES
 from tests.mutation.planted.suite import Suite
 from tests.mutation.simulated.mutant import Mutant
@@ -14,28 +14,28 @@ from tests.mutation.simulated.staleness import stale_references
 MUTANTS = [mutant for suite in SUITES for mutant in suite.mutants]
 
 
-def test_each_has_its_own_name_and_its_tests_are_there():
+def test_mutant_names_are_unique_and_their_test_files_exist():
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 80
     for suite in SUITES:
         assert all((PROJECT / test).is_file() for test in suite.tests)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_fits_the_library_and_has_no_stale_references(mutant):
+def test_mutant_applies_and_has_no_stale_references(mutant):
     assert stale_references(mutant) == []
 
 
-def test_a_bug_is_found_and_what_changes_nothing_is_not():
+def test_real_bug_is_caught_and_a_harmless_mutant_is_not():
     tests = ("tests/unit/snapshots/test_crc64.py",)
     file, before = "snapshots/_crc64.py", "from __future__ import annotations\n"
     harmless = Mutant("harmless", file, before, before + "\n", "nothing")
     wrong = Mutant("wrong", file, "return register ^ _ONES", "return register", "the standard's last step")
     broken = Mutant("broken", file, before, before + "raise ValueError()\n", "nothing")
 
-    assert look_for(harmless, tests) == ""
-    assert "tests/unit/snapshots/test_crc64.py::" in look_for(wrong, tests)
+    assert find_failing_test(harmless, tests) == ""
+    assert "tests/unit/snapshots/test_crc64.py::" in find_failing_test(wrong, tests)
     with pytest.raises(RuntimeError, match="pytest could not run"):
-        look_for(broken, tests)
+        find_failing_test(broken, tests)
 
 
 @pytest.mark.slow
@@ -55,9 +55,9 @@ def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(after, er
     assert main([]) == 1
     output = capsys.readouterr().out
     assert f"stale: BROKEN: {error}" in output
-    assert "0 of 1 found, 1 broken" in output
+    assert "0 of 1 caught, 1 broken" in output
 
 
-def test_a_name_that_nothing_has_is_an_error(capsys):
+def test_unknown_mutant_name_is_an_error(capsys):
     assert main(["no such bug"]) == 2
-    assert "no bug is called" in capsys.readouterr().err
+    assert "no mutant name contains" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""``python -m tests.mutation.simulated``: plant every bug of the catalogue, and see whether it is caught."""
+"""Run the simulator against every mutant in the catalogue, and report which mutants it catches."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from .run import DEFAULT_STATE, Runner, report
 
 
 def main(arguments: list[str]) -> int:
-    """Run, print the table; 0 if all are caught."""
+    """Run the selected mutants and print the results. Return 0 if all are caught."""
     options = _parser().parse_args(arguments)
     mutants = [m for m in MUTANTS if not options.names or any(name in m.name for name in options.names)]
     if options.threads:
         mutants = [m for m in mutants if m.threads]
     if not mutants:
-        print(f"no mutant is called anything like {' or '.join(options.names)}", file=sys.stderr)
+        print(f"no mutant name contains {' or '.join(options.names)}", file=sys.stderr)
         return 2
     if options.list:
         for mutant in mutants:
@@ -26,21 +26,30 @@ def main(arguments: list[str]) -> int:
     if options.fresh:
         options.state.unlink(missing_ok=True)
     limit = options.minutes * 60
-    runner = Runner(mutants, most_seeds=options.seeds, jobs=options.jobs, state=options.state, limit=limit)
+    runner = Runner(mutants, max_seeds=options.seeds, jobs=options.jobs, state=options.state, limit=limit)
     runner.run()
     return 0 if report(runner) else 1
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="tests.mutation.simulated", description=__doc__)
-    parser.add_argument("names", nargs="*", help="only mutants whose name holds one of these")
-    parser.add_argument("--threads", action="store_true", help="only those about threads")
-    parser.add_argument("--list", action="store_true", help="print the catalogue and end")
-    parser.add_argument("--seeds", type=int, default=2000, help="most seeds for each (%(default)s)")
-    parser.add_argument("--jobs", type=int, default=2, help="workers at a time (%(default)s)")
-    parser.add_argument("--minutes", type=float, default=115, help="begin nothing new later (%(default)s)")
-    parser.add_argument("--state", type=Path, default=DEFAULT_STATE, help="where to go on (%(default)s)")
-    parser.add_argument("--fresh", action="store_true", help="forget what an earlier run found")
+    parser.add_argument("names", nargs="*", help="run only mutants whose name contains one of these")
+    parser.add_argument("--threads", action="store_true", help="run only the concurrency mutants")
+    parser.add_argument("--list", action="store_true", help="print the catalogue and exit")
+    parser.add_argument(
+        "--seeds", type=int, default=2000, help="maximum seeds per mutant (default: %(default)s)"
+    )
+    parser.add_argument("--jobs", type=int, default=2, help="parallel workers (default: %(default)s)")
+    parser.add_argument(
+        "--minutes", type=float, default=115, help="start no new work after this time (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--state",
+        type=Path,
+        default=DEFAULT_STATE,
+        help="file for saving and resuming results (default: %(default)s)",
+    )
+    parser.add_argument("--fresh", action="store_true", help="discard the results of earlier runs")
     return parser
 
 

@@ -1,4 +1,4 @@
-"""A planted bug as a value."""
+"""The definition of a mutant."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class Edit(NamedTuple):
-    """Replace ``before``, which occurs exactly once in ``file``, by ``after``."""
+    """A replacement of ``before``, which must occur exactly once in ``file``, with ``after``."""
 
     file: str
     before: str
@@ -16,13 +16,13 @@ class Edit(NamedTuple):
 
 @dataclass(frozen=True)
 class Mutant:
-    """A planted bug.
+    """A deliberate bug, expressed as edits to the library's source.
 
     Attributes:
-        file: below ``pyraft/``.
-        source: which rule, defect or danger it is drawn from.
-        also: more edits, where one place does not make the bug.
-        threads: whether it shows only in some order of the threads.
+        file: The path of the file to edit, relative to ``pyraft/``.
+        source: The rule, defect or risk that the mutant is based on.
+        also: Further edits, for a bug that needs changes in several places.
+        threads: Whether the bug appears only under certain thread interleavings.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""Plant a bug in a copy of the library."""
+"""Apply a mutant to a copy of the library."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from pathlib import Path
 from .mutant import Mutant
 
 PROJECT = Path(__file__).parents[3]
-_MACHINE_CODE = [f"*{suffix}" for suffix in EXTENSION_SUFFIXES]
+_EXTENSION_MODULES = [f"*{suffix}" for suffix in EXTENSION_SUFFIXES]
 
 
 class DoesNotFitError(Exception):
-    """The text that an edit replaces is not in the library exactly once."""
+    """The text that an edit replaces does not occur exactly once in its file."""
 
 
 def mutated_files(mutant: Mutant, package: Path = PROJECT / "pyraft") -> dict[str, str]:
-    """The new text of every file that ``mutant`` changes, by its path below ``package``.
+    """Return the new text of each file that ``mutant`` changes, keyed by its path relative to ``package``.
 
     Raises:
-        DoesNotFitError: an edit does not fit.
+        DoesNotFitError: If the text to replace does not occur exactly once.
     """
     texts: dict[str, str] = {}
     for edit in mutant.edits:
@@ -31,22 +31,22 @@ def mutated_files(mutant: Mutant, package: Path = PROJECT / "pyraft") -> dict[st
         count = text.count(edit.before)
         if count != 1:
             raise DoesNotFitError(
-                f"{mutant.name}: {edit.file} holds the text to replace {count} times:\n{edit.before}"
+                f"{mutant.name}: {edit.file} contains the text to replace {count} times, expected once:\n{edit.before}"
             )
         texts[edit.file] = text.replace(edit.before, edit.after)
     return texts
 
 
 def copy_library(target: Path, mutant: Mutant | None = None) -> None:
-    """Make ``target``/pyraft: the library, with a bug planted if ``mutant`` is given.
+    """Copy the library to ``target / "pyraft"``, and apply ``mutant`` to the copy if it is given.
 
     Raises:
-        DoesNotFitError: an edit does not fit; there is no copy then.
+        DoesNotFitError: If the text to replace does not occur exactly once. Nothing is copied in that case.
     """
     changed = {} if mutant is None else mutated_files(mutant)
-    # With what Python has compiled: to compile all of it again takes longer than most tests that find a bug.
-    # But without machine code, which would run in place of the source.
-    shutil.copytree(PROJECT / "pyraft", target / "pyraft", ignore=shutil.ignore_patterns(*_MACHINE_CODE))
+    # Copy the bytecode too, because recompiling takes longer than most tests need to catch a mutant. Skip
+    # extension modules, which would be imported instead of the mutated source.
+    shutil.copytree(PROJECT / "pyraft", target / "pyraft", ignore=shutil.ignore_patterns(*_EXTENSION_MODULES))
     for file, text in changed.items():
         path = target / "pyraft" / file
         path.write_text(text, encoding="utf-8")
@@ -55,7 +55,7 @@ def copy_library(target: Path, mutant: Mutant | None = None) -> None:
 
 
 def library_digest() -> str:
-    """Changes whenever any file of the library does."""
+    """Return a digest of all the library's source files."""
     digest = blake2b(digest_size=8)
     for path in sorted((PROJECT / "pyraft").rglob("*.py")):
         digest.update(path.relative_to(PROJECT).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")

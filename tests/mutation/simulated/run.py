@@ -1,9 +1,8 @@
-"""Try every mutant until the simulator catches it, in rounds, and say how many seeds that took.
+"""Run each mutant until the simulator catches it, and report how many seeds that took.
 
-The first round gives each mutant a few seeds, later rounds give the survivors more, so the quick
-ones cost little and a limit on the time is spent on those that need it.  What was found is written
-down after every step: run again, and it goes on where it stopped.  A change of the library or of a
-mutant makes what was known of it void.
+The first round gives each mutant a few seeds, and later rounds give the survivors more, so most of the time
+goes to the mutants that are hard to catch. Results are saved after every step, and the next run resumes from
+them. Changing the library or a mutant invalidates the affected results.
 """
 
 from __future__ import annotations
@@ -31,33 +30,37 @@ from .mutant import Mutant
 from .planting import PROJECT, copy_library, library_digest
 from .staleness import reference_error
 
-SECONDS = 10.0  # virtual, for each seed, unless told otherwise
-HANG = 600.0  # real seconds without a word from a worker; one that computes ends itself much sooner
-QUICK_SEED = 1  # some take ten times as long
+SECONDS = 10.0  # Default virtual duration of each seed.
+# Wall-clock seconds without output before a worker is killed. A worker in a busy loop hits its CPU limit much
+# sooner.
+HANG = 600.0
+QUICK_SEED = 1  # Some other seeds take ten times as long.
 _ROUNDS = (0, 5, 20, 60, 200, 600, 2000)
 _WORKER = Path(__file__).with_name("worker.py")
 
 
 @dataclass
 class Record:
-    """What is known of one mutant.
+    """The results for one mutant.
 
     Attributes:
-        digest: of the library and the mutant that it is known of.
-        tried: how many seeds, from 0 on, are done.
-        caught: which seed failed, None while none has.
-        promise: which promise broke.
-        seconds: real ones, all workers together.
-        calm: whether a calm cluster works in spite of it; None = not tried.
-        shared: seeds that fail without the mutant, too: they do not count.
-        odd: failures that are nobody's verdict.
-        broken: the ImportError, NameError or AttributeError that the mutant died of. It is not caught then.
+        digest: The digest of the library and the mutant that these results apply to.
+        tried: The number of seeds that have been run, starting from seed 0.
+        caught: The seed that caught the mutant, or None if no seed has.
+        failure: The ID of the violated invariant, or the kind of failure if no invariant was violated.
+        text: The first line of the failure message.
+        seconds: The wall-clock time, summed over all workers.
+        calm: Whether the mutated library works in a cluster without faults, or None if not yet tested.
+        shared: The failures, by seed, that also occur without the mutant and therefore do not count.
+        odd: The unexpected errors, by seed, that no checker reported. They do not count either.
+        broken: The ImportError, NameError or AttributeError that the mutant raised. A broken mutant does not
+            count as caught.
     """
 
     digest: str
     tried: int = 0
     caught: int | None = None
-    promise: str = ""
+    failure: str = ""
     text: str = ""
     seconds: float = 0.0
     calm: bool | None = None
@@ -75,34 +78,34 @@ class Record:
 
 
 class Runner:
-    """Tries mutants, a few at a time.
+    """A runner that tests several mutants in parallel.
 
     Attributes:
-        records: by the mutant's name.
+        records: The results, keyed by mutant name.
     """
 
     def __init__(
         self,
         mutants: Sequence[Mutant],
         *,
-        most_seeds: int = 2000,
+        max_seeds: int = 2000,
         seconds: float = SECONDS,
         jobs: int = 2,
         state: Path | None = None,
         limit: float | None = None,
     ) -> None:
-        """Read what an earlier run wrote to ``state``.
+        """Load the results that an earlier run saved to ``state``.
 
         Args:
-            seconds: virtual ones, for each seed.
-            limit: real seconds after which no further work begins.
+            seconds: The virtual duration of each seed.
+            limit: The wall-clock seconds after which no new work is started.
         """
         self._mutants = {mutant.name: mutant for mutant in mutants}
-        self._most_seeds = most_seeds
+        self._max_seeds = max_seeds
         self._seconds = seconds
         self._jobs = jobs
         self._state = state
-        self._ends_at = None if limit is None else monotonic() + limit
+        self._deadline = None if limit is None else monotonic() + limit
         self._unchanged: dict[int, str] = {}
         self._lock = Lock()
         self._slots: SimpleQueue[int] = SimpleQueue()
@@ -118,7 +121,7 @@ class Runner:
             self.records[name] = record if record and record.digest == digest else Record(digest)
 
     def run(self) -> None:
-        """Go through all rounds, or until the time is over."""
+        """Run all rounds, stopping early if the time limit is reached."""
         with tempfile.TemporaryDirectory(prefix="pyraft-mutants-") as folder:
             self._folder = Path(folder)
             copy_library(self._folder / "original")
@@ -126,15 +129,15 @@ class Runner:
             for name, mutant in self._mutants.items():
                 copy_library(self._folder / name, mutant)
             for first, end in pairwise(_ROUNDS):
-                end = min(end, self._most_seeds)
+                end = min(end, self._max_seeds)
                 if first < end:
                     self._round(end)
 
     def _check_the_original(self) -> None:
-        """Raise SystemExit unless a worker can run a seed of the library as it is."""
-        for said in self._work("original", "seeds", QUICK_SEED, QUICK_SEED + 1):
-            if said["promise"] and not said["judged"]:
-                raise SystemExit(f"the library cannot be simulated as it is: {said['text']}")
+        """Raise SystemExit unless a worker can run a seed with the unmodified library."""
+        for result in self._run_worker("original", "seeds", QUICK_SEED, QUICK_SEED + 1):
+            if result["failure"] and not result["detected"]:
+                raise SystemExit(f"the library cannot be simulated even without a mutant: {result['text']}")
 
     def _round(self, end: int) -> None:
         names = [name for name, r in self.records.items() if r.is_open and r.tried < end]
@@ -150,46 +153,48 @@ class Runner:
             self._try_seeds(name, record, min(end, record.tried + 50))
             self._write()
         if record.broken:
-            _say(f"BROKEN  {name}: {record.broken}")
+            _print(f"BROKEN  {name}: {record.broken}")
         elif record.caught is not None:
-            _say(f"caught  {name}: seed {record.caught}, {record.promise}: {record.text}")
+            _print(f"caught  {name}: seed {record.caught}, {record.failure}: {record.text}")
         elif record.tried >= end:
-            _say(f"escapes {name}: {record.tried} seeds so far")
+            _print(f"escaped {name}: not caught after {record.tried} seeds")
 
     def _try_seeds(self, name: str, record: Record, end: int) -> None:
-        """Run the seeds up to ``end``, or to the first that fails."""
-        began = monotonic()
-        # All of it before the confirmation, which needs the worker's place.
-        for said in list(self._work(name, "seeds", record.tried, end)):
-            seed, promise = said["seed"], said["promise"]
-            if promise and (error := reference_error(said["traceback"])):
+        """Run the seeds before ``end``, stopping at the first failure."""
+        started = monotonic()
+        # Read all results first, because confirming a failure needs this worker's slot.
+        for result in list(self._run_worker(name, "seeds", record.tried, end)):
+            seed, failure = result["seed"], result["failure"]
+            if failure and (error := reference_error(result["traceback"])):
                 record.broken = error
-            elif promise and not said["judged"]:
-                record.odd[str(seed)] = f"{promise}: {said['text']}"
-            elif promise:
+            elif failure and not result["detected"]:
+                record.odd[str(seed)] = f"{failure}: {result['text']}"
+            elif failure:
                 shared = self._fails_without(seed)
                 if shared:
                     record.shared[str(seed)] = shared
-                    _say(f"seed {seed} fails without {name}, too: {shared}")
+                    _print(f"seed {seed} also fails without {name}: {shared}")
                 else:
-                    record.caught, record.promise, record.text = seed, promise, said["text"]
+                    record.caught, record.failure, record.text = seed, failure, result["text"]
             record.tried = seed + 1
-        record.seconds += monotonic() - began
+        record.seconds += monotonic() - started
 
     def _fails_without(self, seed: int) -> str:
-        """What the unchanged library breaks with this seed; empty if nothing."""
-        if seed not in self._unchanged:  # most mutants fall to the same few seeds
-            said = list(self._work("original", "seeds", seed, seed + 1))
-            self._unchanged[seed] = f"{said[0]['promise']} {said[0]['text']}" if said[0]["promise"] else ""
+        """Return the failure of the unmodified library with this seed, or "" if it passes."""
+        if seed not in self._unchanged:  # The same few seeds catch most mutants.
+            result = list(self._run_worker("original", "seeds", seed, seed + 1))
+            self._unchanged[seed] = (
+                f"{result[0]['failure']}: {result[0]['text']}" if result[0]["failure"] else ""
+            )
         return self._unchanged[seed]
 
     def _is_calm(self, name: str) -> bool:
-        return any(said.get("calm") for said in self._work(name, "calm", 0, 0))
+        return any(result.get("calm") for result in self._run_worker(name, "calm", 0, 0))
 
-    def _work(self, name: str, what: str, first: int, end: int) -> Iterator[dict[str, Any]]:
-        """What a worker says; a failure of its own if it stops saying anything."""
+    def _run_worker(self, name: str, mode: str, first: int, end: int) -> Iterator[dict[str, Any]]:
+        """Run a worker and yield its results, or a synthetic failure if it exits or hangs without any."""
         copy = self._folder / name
-        arguments = [str(copy), what] + ([] if what == "calm" else [str(first), str(end), str(self._seconds)])
+        arguments = [str(copy), mode] + ([] if mode == "calm" else [str(first), str(end), str(self._seconds)])
         with self._slot() as slot:
             environment = {**os.environ, "PYTHONPATH": str(copy), "PYTHONHASHSEED": "0", "WORKER": str(slot)}
             process = subprocess.Popen(
@@ -203,9 +208,9 @@ class Runner:
             last = first - 1
             try:
                 for line in _lines_until_hang(process):
-                    said = json.loads(line)
-                    last = said.get("seed", last)
-                    yield said
+                    result = json.loads(line)
+                    last = result.get("seed", last)
+                    yield result
             finally:
                 process.kill()
                 errors = process.stderr.read() if process.stderr else ""
@@ -214,19 +219,19 @@ class Runner:
                     process.stdout.close()
                 if process.stderr:
                     process.stderr.close()
-        if what == "seeds" and last < first:
-            yield from self._silent(process.returncode, first, errors)
+        if mode == "seeds" and last < first:
+            yield from self._no_output_failure(process.returncode, first, errors)
 
     @staticmethod
-    def _silent(code: int, seed: int, errors: str) -> Iterator[dict[str, Any]]:
+    def _no_output_failure(code: int, seed: int, errors: str) -> Iterator[dict[str, Any]]:
         hangs = code in (-signal.SIGKILL, -signal.SIGPROF)
-        text = "no end in sight" if hangs else (errors.strip().splitlines() or ["?"])[-1]
-        promise = "hang" if hangs else "crash"
-        yield {"seed": seed, "promise": promise, "judged": hangs, "text": text, "traceback": errors}
+        text = "the worker did not finish" if hangs else (errors.strip().splitlines() or ["?"])[-1]
+        failure = "hang" if hangs else "crash"
+        yield {"seed": seed, "failure": failure, "detected": hangs, "text": text, "traceback": errors}
 
     @contextmanager
     def _slot(self) -> Iterator[int]:
-        """A number for one worker: it stays on one CPU, since its threads hand a baton around."""
+        """Reserve a slot, which pins a worker to one CPU because only one of its threads runs at a time."""
         slot = self._slots.get()
         try:
             yield slot
@@ -234,7 +239,7 @@ class Runner:
             self._slots.put(slot)
 
     def _has_time(self) -> bool:
-        return self._ends_at is None or monotonic() < self._ends_at
+        return self._deadline is None or monotonic() < self._deadline
 
     def _write(self) -> None:
         if self._state is None:
@@ -243,20 +248,20 @@ class Runner:
             everything = {**self._others, **self.records}
             text = json.dumps({name: asdict(record) for name, record in everything.items()}, indent=1)
             self._state.parent.mkdir(parents=True, exist_ok=True)
-            draft = self._state.with_suffix(".new")
-            draft.write_text(text, encoding="utf-8")
-            draft.replace(self._state)
+            temporary = self._state.with_suffix(".new")
+            temporary.write_text(text, encoding="utf-8")
+            temporary.replace(self._state)
 
 
 def report(runner: Runner) -> bool:
-    """Print the table; return whether every mutant was caught."""
+    """Print the results table and return whether every mutant was caught."""
     records = runner.records
     width = max(len(name) for name in records)
     print(f"\n{'mutant':{width}}  {'seeds':>6}  {'seconds':>7}  {'calm':4}  caught by")
     for name, record in records.items():
         seeds = str(record.seeds_needed) if record.caught is not None else f">{record.tried}"
         calm = {True: "yes", False: "no", None: "?"}[record.calm]
-        how = f"{record.promise}: {record.text}" if record.caught is not None else "ESCAPES"
+        how = f"{record.failure}: {record.text}" if record.caught is not None else "ESCAPED"
         how = "BROKEN" if record.broken else how
         print(f"{name:{width}}  {seeds:>6}  {record.seconds:7.1f}  {calm:4}  {how[:110]}")
     needed = [r.seeds_needed if r.seeds_needed is not None else r.tried for r in records.values()]
@@ -264,23 +269,23 @@ def report(runner: Runner) -> bool:
     broken = [name for name, record in records.items() if record.broken]
     calm_count = sum(record.calm is True for record in records.values())
     print(
-        f"\n{len(records)} mutants, {len(escaped)} escape, {len(broken)} are broken; "
+        f"\n{len(records)} mutants, {len(escaped)} escaped, {len(broken)} broken; "
         f"seeds needed: median {statistics.median(needed):g}, "
-        f"most {max(needed)}; a calm cluster works under {calm_count} of them; "
-        f"{sum(r.seconds for r in records.values()) / 60:.1f} minutes of workers"
+        f"max {max(needed)}; {calm_count} pass without faults (calm); "
+        f"{sum(r.seconds for r in records.values()) / 60:.1f} worker minutes"
     )
     for name in escaped:
-        print(f"ESCAPES: {name}")
+        print(f"ESCAPED: {name}")
     for name in broken:
         print(f"BROKEN: {name}: {records[name].broken}")
     for name, record in records.items():
-        for seed, what in {**record.shared, **record.odd}.items():
-            print(f"not counted: {name}, seed {seed}: {what}")
+        for seed, reason in {**record.shared, **record.odd}.items():
+            print(f"not counted: {name}, seed {seed}: {reason}")
     return not escaped and not broken
 
 
 def _lines_until_hang(process: subprocess.Popen[str]) -> Iterator[str]:
-    """The lines that ``process`` prints; it is killed when it says nothing for too long."""
+    """Yield the output lines of ``process``, and kill it if it is silent for ``HANG`` seconds."""
     assert process.stdout is not None
     while True:
         watchdog = Timer(HANG, process.kill)
@@ -299,10 +304,13 @@ def _lines_until_hang(process: subprocess.Popen[str]) -> Iterator[str]:
 def _read(state: Path | None) -> dict[str, Record]:
     if state is None or not state.exists():
         return {}
-    return {name: Record(**values) for name, values in json.loads(state.read_text(encoding="utf-8")).items()}
+    saved = json.loads(state.read_text(encoding="utf-8"))
+    # Discard records that were saved in an older format.
+    names = asdict(Record("")).keys()
+    return {name: Record(**values) for name, values in saved.items() if values.keys() == names}
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     print(text, flush=True)
 
 

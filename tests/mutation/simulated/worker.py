@@ -1,10 +1,10 @@
-"""Run seeds with the library that stands first on the path: one process for one copy of it.
+"""Run seeds against one copy of the library, which must be first on the import path.
 
     PYTHONPATH=<copy> python worker.py <copy> seeds <first> <end> <seconds>
     PYTHONPATH=<copy> python worker.py <copy> calm
 
-Prints a line of JSON for each seed and ends at the first one that fails.  It is started as a file,
-so that nothing of the project but the copy is on the path.
+The worker prints one line of JSON per seed and exits after the first failure. It is run as a script rather
+than a module, so that the copy is the only version of the library on the path.
 """
 
 from __future__ import annotations
@@ -24,70 +24,75 @@ from pyraft.testing.checkers.invariants import Violation
 from pyraft.testing.scenario import draw_scenario, run_scenario
 from pyraft.testing.sim.tasks import SimulationError
 
-_JUDGED = (Violation, SimulationError, TimeoutError, RaftError)
-"""What counts as found: the judge, the simulation itself, or an end that does not come."""
+_DETECTED = (Violation, SimulationError, TimeoutError, RaftError)
+"""The errors that count as catching a mutant: violations, simulation errors, timeouts and Raft errors."""
 
 
-_MOST_CPU = 90.0  # seconds of processor time for one seed: many times what any takes
+_MAX_CPU_SECONDS = 90.0  # CPU seconds per seed, many times what any seed needs.
 
 
 def run_seeds(first: int, end: int, seconds: float) -> None:
-    """Run the seeds from ``first`` to before ``end`` until one fails."""
+    """Run the seeds in ``range(first, end)`` until one fails."""
     for seed in range(first, end):
-        # By the processor's time, which says the same on a busy machine; the signal ends the process.
-        signal.setitimer(signal.ITIMER_PROF, _MOST_CPU)
+        # Limit CPU time, which does not depend on the machine's load. The signal terminates the process.
+        signal.setitimer(signal.ITIMER_PROF, _MAX_CPU_SECONDS)
         try:
             failure = run_scenario(draw_scenario(seed, seconds=seconds)).failure
-        except _JUDGED as raised:  # the cluster did not even begin
+        except _DETECTED as raised:  # The cluster failed to start.
             failure = raised
-        _say(
+        _print_result(
             seed=seed,
-            promise=_promise(failure),
-            judged=isinstance(failure, _JUDGED),
-            text="" if failure is None else str(failure).split("\n")[0][:200],
+            failure=_failure_kind(failure),
+            detected=isinstance(failure, _DETECTED),
+            text="" if failure is None else _first_line(failure),
             traceback="" if failure is None else "".join(traceback.format_exception(failure)),
         )
         if failure is not None:
             return
 
 
-def _promise(failure: BaseException | None) -> str:
+def _failure_kind(failure: BaseException | None) -> str:
     if failure is None:
         return ""
-    return failure.promise if isinstance(failure, Violation) else type(failure).__name__
+    return failure.invariant if isinstance(failure, Violation) else type(failure).__name__
+
+
+def _first_line(failure: BaseException) -> str:
+    # The message of a violation starts with the invariant ID, which is reported separately.
+    return str(failure).removeprefix(f"{_failure_kind(failure)}: ").split("\n")[0][:200]
 
 
 def run_calm() -> None:
-    """Two seconds of three servers without any fault; tell whether commands succeed."""
-    promise, answered = "", 0
+    """Run three servers without faults for two seconds, and report whether commands succeed."""
+    error, completed = "", 0
     try:
         with SimCluster(3, 1) as cluster:
             cluster.client(rate=20.0)
             cluster.run(2.0)
-            answered = len(cluster.history)
-    except _JUDGED as failure:
-        promise = f"{type(failure).__name__} {failure}".split("\n")[0][:200]
-    _say(calm=not promise and answered >= 5, promise=promise)
+            completed = len(cluster.history)
+    except _DETECTED as failure:
+        error = f"{type(failure).__name__} {failure}".split("\n")[0][:200]
+    _print_result(calm=not error and completed >= 5, failure=error)
 
 
-def _say(**values: object) -> None:
+def _print_result(**values: object) -> None:
     print(json.dumps(values), flush=True)
 
 
-def _stay_on_one_cpu(number: int) -> None:
+def _pin_to_cpu(number: int) -> None:
     if hasattr(os, "sched_setaffinity"):
         cpus = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, {cpus[number % len(cpus)]})
 
 
 def main(arguments: list[str]) -> None:
-    copy, what, *rest = arguments
+    copy, mode, *rest = arguments
     found = Path(pyraft.__file__).parents[1]
     if found.resolve() != Path(copy).resolve():
-        raise SystemExit(f"this would test {found} and not {copy}")
-    logging.disable(logging.WARNING)  # errors are judged
-    _stay_on_one_cpu(int(os.environ.get("WORKER", "0")))
-    if what == "calm":
+        raise SystemExit(f"pyraft was imported from {found}, expected {copy}")
+    logging.disable(logging.WARNING)  # Errors stay enabled, because the checker treats them as violations.
+    _pin_to_cpu(int(os.environ.get("WORKER", "0")))
+    if mode == "calm":
         run_calm()
     else:
         run_seeds(int(rest[0]), int(rest[1]), float(rest[2]))

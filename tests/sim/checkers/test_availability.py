@@ -1,4 +1,4 @@
-"""The judge of a majority that nothing disturbs: it must get on, also while faults go on."""
+"""Tests for the availability checker: an undisturbed quorum must make progress while faults are active."""
 
 from __future__ import annotations
 
@@ -19,28 +19,30 @@ def cluster():
         yield cluster
 
 
-def said_of(cluster):
-    """What is said of the cluster as it is, if that lasts for ten seconds."""
-    said = []
-    judge = Availability(cluster.judge, cluster, lambda promise, what: said.append(f"{promise}: {what}"))
+def violations_in(cluster):
+    """Return the violations that are reported if the cluster stays in its current state for ten seconds."""
+    violations = []
+    checker = Availability(
+        cluster.checker, cluster, lambda invariant, what: violations.append(f"{invariant}: {what}")
+    )
     for _ in range(100):
-        judge.tick(0.1, {})
-    return said
+        checker.tick(0.1, {})
+    return violations
 
 
-def test_two_of_three_that_elect_nobody_are_noticed(cluster):
+def test_quorum_that_elects_no_leader_is_detected(cluster):
     cluster.crash(cluster.leader())
 
-    assert said_of(cluster)[0].startswith("I14: ")
+    assert violations_in(cluster)[0].startswith("I14: ")
 
 
-def test_a_leader_that_commits_nothing_is_noticed(cluster):
+def test_leader_that_commits_nothing_is_detected(cluster):
     leader = cluster.leader()
-    assert not said_of(cluster)
+    assert not violations_in(cluster)
 
-    cluster.judge.seen(leader.id).logs.append(cluster.judge.seen(leader.id).logs[-1])
+    cluster.checker.seen(leader.id).logs.append(cluster.checker.seen(leader.id).logs[-1])
 
-    assert "has committed an entry for" in said_of(cluster)[0]
+    assert "has committed an entry for" in violations_in(cluster)[0]
 
 
 @pytest.mark.parametrize(
@@ -55,10 +57,10 @@ def test_a_leader_that_commits_nothing_is_noticed(cluster):
     ],
     ids=["crashed", "frozen", "cut off", "slow disk", "slow link", "starved"],
 )
-def test_who_is_disturbed_may_elect_nobody(cluster, disturb):
+def test_disturbed_quorum_is_not_required_to_elect_a_leader(cluster, disturb):
     leader = cluster.leader()
     one, other = [server for server in cluster.servers.values() if server is not leader]
     cluster.crash(leader)
     disturb(cluster, one, other)
 
-    assert not said_of(cluster)
+    assert not violations_in(cluster)

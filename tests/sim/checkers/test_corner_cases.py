@@ -1,4 +1,4 @@
-"""The judges for what runs seldom reach: a cluster at rest, without a minority, and whose leader is to stay."""
+"""Tests for the checkers of rarely reached states: quiescence, minority loss and stable leadership."""
 
 from __future__ import annotations
 
@@ -47,20 +47,20 @@ def cluster():
         yield cluster
 
 
-def end_of(cluster):
+def quiescence_checks(cluster):
     from pyraft.testing.liveness.final import AtRest
 
-    return AtRest(cluster, cluster.judge.broken)
+    return AtRest(cluster, cluster.checker.broken)
 
 
-def test_a_cluster_at_rest_has_short_logs_although_each_step_drops_one_entry(cluster):
-    end_of(cluster).check()
+def test_idle_cluster_finishes_compaction_at_one_entry_per_step(cluster):
+    quiescence_checks(cluster).check()
 
     for server in cluster.servers.values():
         assert server.disk.first_index > server.raft._state.log.snapshot.index - QUICK.trailing_logs > 1
 
 
-def test_a_log_that_is_not_cut_is_noticed(cluster, monkeypatch):
+def test_uncompacted_log_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(NodeContext, "compact", lambda node: None)
     cluster.client(rate=50)
 
@@ -68,46 +68,46 @@ def test_a_log_that_is_not_cut_is_noticed(cluster, monkeypatch):
         cluster.run(3)
 
 
-def test_a_log_that_is_not_cut_while_a_server_is_lost_is_noticed(cluster, monkeypatch):
+def test_uncompacted_log_is_detected_while_a_server_is_down(cluster, monkeypatch):
     cluster.crash(next(server for server in cluster.servers.values() if server is not cluster.leader()))
     monkeypatch.setattr(NodeContext, "compact", lambda node: None)
 
     with pytest.raises(Violation, match="rest: n. has not compacted its log"):
-        Survival(cluster, cluster.judge.broken)._let_log_be_cut()
+        Survival(cluster, cluster.checker.broken)._let_log_be_cut()
 
 
-def test_a_counter_that_leaks_is_noticed(cluster):
+def test_leaked_rpc_byte_count_is_detected(cluster):
     cluster.leader().raft._node.context._waiting_rpc_bytes += 1
 
     with pytest.raises(Violation, match="counts 1 bytes of queued requests"):
-        end_of(cluster).check()
+        quiescence_checks(cluster).check()
 
 
-def test_bytes_that_count_as_on_their_way_for_good_are_noticed(cluster):
+def test_leaked_in_flight_byte_count_is_detected(cluster):
     next(iter(cluster.leader().sessions.values())).carries = lambda: 7
 
     with pytest.raises(Violation, match=r"counts 7 bytes in flight to n\d"):
-        end_of(cluster).check()
+        quiescence_checks(cluster).check()
 
 
-def test_a_server_that_has_caught_up_with_its_past_and_does_not_vote_is_noticed(cluster):
+def test_caught_up_server_that_does_not_vote_is_detected(cluster):
     state = cluster.leader().raft._state
     state.ballot = replace(state.ballot, newborn=Newborn(0, 0))
 
-    assert "cannot vote" in next(end_of(cluster)._wrong())
+    assert "cannot vote" in next(quiescence_checks(cluster)._wrong())
 
 
 @pytest.mark.parametrize("counter", ["_recent_count", "_recent_size"])
-def test_memory_that_is_counted_wrongly_is_noticed(cluster, counter):
+def test_wrong_log_cache_accounting_is_detected(cluster, counter):
     log = cluster.leader().raft._state.log
     setattr(log, counter, getattr(log, counter) + 1)
 
     with pytest.raises(Violation, match="counts 1 excess .* in memory"):
-        end_of(cluster).check()
+        quiescence_checks(cluster).check()
 
 
 @replaces_a_part
-def test_bytes_that_are_never_given_back_are_noticed(cluster, monkeypatch):
+def test_leaked_unapplied_byte_count_is_detected(cluster, monkeypatch):
     append = Appending.append
 
     def leak(appending, *arguments):
@@ -118,20 +118,20 @@ def test_bytes_that_are_never_given_back_are_noticed(cluster, monkeypatch):
     cluster.apply(encode_command("k", ("get",)))
 
     with pytest.raises(Violation, match="rest: .* is still waiting for its state machine"):
-        end_of(cluster).check()
+        quiescence_checks(cluster).check()
 
 
-def test_a_command_without_an_answer_is_noticed(cluster):
+def test_unresolved_command_is_detected(cluster):
     leader = cluster.leader()
-    cluster.judge.asked(leader, leader.group, b"forgotten", ApplyFuture(cluster.world))
+    cluster.checker.asked(leader, leader.group, b"forgotten", ApplyFuture(cluster.world))
 
     with pytest.raises(Violation, match="1 commands on n. are still pending"):
-        end_of(cluster).check()
+        quiescence_checks(cluster).check()
 
 
-def test_who_is_told_that_a_server_has_stopped_finds_that_it_has(cluster):
+def test_shutdown_error_from_a_running_server_is_detected(cluster):
     leader, future = cluster.leader(), ApplyFuture(cluster.world)
-    cluster.judge.asked(leader, leader.group, b"refused", future)
+    cluster.checker.asked(leader, leader.group, b"refused", future)
 
     future.try_set_exception(RaftShutdownError())
 
@@ -139,17 +139,17 @@ def test_who_is_told_that_a_server_has_stopped_finds_that_it_has(cluster):
         cluster.run(0.1)
 
 
-def test_a_server_that_was_elected_while_it_refused_a_command_has_told_the_truth(cluster):
+def test_not_leader_error_is_valid_if_the_server_was_elected_meanwhile(cluster):
     leader, future = cluster.leader(), ApplyFuture(cluster.world)
     future.try_set_exception(NotLeaderError(leader.id, None, None))
 
-    cluster.judge.asked(leader, leader.group, b"refused", future, 0)
+    cluster.checker.asked(leader, leader.group, b"refused", future, 0)
 
     cluster.run(0.1)
-    assert cluster.judge.coverage["refused: not leader"]
+    assert cluster.checker.coverage["refused: not leader"]
 
 
-def test_a_server_does_not_count_as_a_leader_before_it_says_so(cluster, monkeypatch):
+def test_server_does_not_count_as_leader_before_it_publishes_its_role(cluster, monkeypatch):
     leader = cluster.leader()
     assert leads_in(leader) == leader.raft.term
 
@@ -158,9 +158,9 @@ def test_a_server_does_not_count_as_a_leader_before_it_says_so(cluster, monkeypa
     assert leads_in(leader) == 0
 
 
-def test_a_leader_that_says_it_does_not_lead_is_noticed(cluster):
+def test_not_leader_error_from_the_leader_is_detected(cluster):
     leader, future = cluster.leader(), ApplyFuture(cluster.world)
-    cluster.judge.asked(leader, leader.group, b"refused", future)
+    cluster.checker.asked(leader, leader.group, b"refused", future)
 
     future.try_set_exception(NotLeaderError(leader.id, None, None))
 
@@ -178,10 +178,10 @@ def test_a_leader_that_says_it_does_not_lead_is_noticed(cluster):
         (Kind.CAMPAIGN, NotVoterError("none"), "but the server is a voter"),
     ],
 )
-def test_a_question_that_fails_for_a_wrong_reason_is_noticed(cluster, kind, error, text):
+def test_request_that_fails_with_the_wrong_error_is_detected(cluster, kind, error, text):
     future: IndexFuture[None] = IndexFuture(cluster.world)
     future._index = 3
-    questions = cluster.judge.questions
+    questions = cluster.checker.questions
     questions.asked(questions.asking(cluster.leader(), kind), future)
 
     future.try_set_exception(error)
@@ -190,9 +190,9 @@ def test_a_question_that_fails_for_a_wrong_reason_is_noticed(cluster, kind, erro
         cluster.run(0.1)
 
 
-def test_a_transfer_that_nobody_gives_up_is_noticed(cluster):
+def test_leadership_transfer_that_never_times_out_is_detected(cluster):
     future: IndexFuture[None] = IndexFuture(cluster.world)
-    questions = cluster.judge.questions
+    questions = cluster.checker.questions
     questions.asked(questions.asking(cluster.leader(), Kind.TRANSFER), future)
 
     with pytest.raises(
@@ -202,7 +202,7 @@ def test_a_transfer_that_nobody_gives_up_is_noticed(cluster):
 
 
 @replaces_a_part
-def test_a_leader_that_goes_on_speaking_while_its_disk_stalls_is_noticed(cluster, monkeypatch):
+def test_leader_that_keeps_sending_while_its_disk_stalls_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(Session, "may_send", lambda session, now, patience: session.alive)
     leader = cluster.leader()
     cluster.slow_disk(leader, 10.0)
@@ -212,7 +212,7 @@ def test_a_leader_that_goes_on_speaking_while_its_disk_stalls_is_noticed(cluster
         cluster.run(3)
 
 
-def test_others_who_cannot_take_a_lost_server_off_their_list_are_noticed(cluster, monkeypatch):
+def test_failure_to_remove_a_lost_server_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(MembershipChanges, "add", lambda changes, request: None)
     lost = cluster.leader()
     cluster.crash(lost, power_loss=True)
@@ -220,10 +220,10 @@ def test_others_who_cannot_take_a_lost_server_off_their_list_are_noticed(cluster
     with pytest.raises(
         Violation, match=f"I14: {lost.id} failed permanently, and the remaining servers cannot remove it"
     ):
-        Survival(cluster, cluster.judge.broken)._check_removal(lost.id)
+        Survival(cluster, cluster.checker.broken)._check_removal(lost.id)
 
 
-def test_a_majority_that_does_not_go_on_is_noticed_and_it_is_told_who_refused_whom(cluster):
+def test_stalled_quorum_is_reported_with_its_vote_rejections(cluster):
     leader, first, second = (
         cluster.leader(),
         *[s for s in cluster.servers.values() if s is not cluster.leader()],
@@ -232,11 +232,11 @@ def test_a_majority_that_does_not_go_on_is_noticed_and_it_is_told_who_refused_wh
     cluster.block(first, second)
 
     with pytest.raises(Violation, match=r"I14: while they stand(.|\n)*no leader; latest vote") as caught:
-        Survival(cluster, cluster.judge.broken)._check_goes_on("while they stand")
+        Survival(cluster, cluster.checker.broken)._check_goes_on("while they stand")
     assert "pre-vote of term" in str(caught.value)
 
 
-def test_who_finds_no_room_behind_a_slow_state_machine_has_changed_nothing_and_the_others_have():
+def test_commands_rejected_behind_a_slow_fsm_have_no_effect():
     small = replace(QUICK, max_command_bytes=100, max_proposal_bytes=200, max_uncommitted_bytes=200)
     commands = [encode_command("k", ("append", f"{number:02}.")) for number in range(20)]
     with SimCluster(1, seed=5, config=small) as cluster:
@@ -255,32 +255,32 @@ def test_who_finds_no_room_behind_a_slow_state_machine_has_changed_nothing_and_t
         assert text == "".join(f"{commands.index(command):02}." for command in taken)
 
 
-def test_a_leader_that_thaws_is_asked_for_changes_of_members():
+def test_resumed_leader_receives_membership_changes():
     with SimCluster(3, seed=5, config=QUICK, faults=[ChangeAtThaw(0.1, 100.0)]) as cluster:
         cluster.client(rate=20)
         lost = ("change lost with its leader", "change gave up in time")
-        cluster.run_until(lambda: any(cluster.judge.coverage.get(what) for what in lost), 30)
+        cluster.run_until(lambda: any(cluster.checker.coverage.get(what) for what in lost), 30)
 
 
-def test_an_order_to_stand_of_an_older_term_comes_back_and_nobody_may_obey_it():
+def test_replayed_timeout_now_from_an_older_term_must_be_rejected():
     with SimCluster(3, seed=5, config=QUICK, faults=[LateOrders(0.1, 100.0)]) as cluster:
         cluster.run_until(lambda: cluster.network.counts["again"] > 2, 30)
         leader = cluster.leader()
         header, peer = leader.raft._node.context.header, next(iter(leader.sessions))
 
         answer = TimeoutNowRequest(header, leader.raft.term - 1), TimeoutNowResponse(header)
-        cluster.judge.response_sent(cluster.servers[peer].address, leader.address, *answer)
+        cluster.checker.response_sent(cluster.servers[peer].address, leader.address, *answer)
 
         with pytest.raises(Violation, match="office: .* accepted a TimeoutNow request from term"):
             cluster.run(0.1)
 
 
-def test_only_a_leader_that_is_no_member_may_be_refused_as_none(cluster):
+def test_only_a_non_member_may_be_rejected_as_an_unknown_leader(cluster):
     text = "refused a leader: {0} at {0}:7000 is no member of the cluster of n1, whose leader is n3"
 
-    cluster.judge.logged_error(text.format("n9"), unknown_leader=("n1", "n9"))
+    cluster.checker.logged_error(text.format("n9"), unknown_leader=("n1", "n9"))
     cluster.run(0)
-    cluster.judge.logged_error(text.format("n2"), unknown_leader=("n1", "n2"))
+    cluster.checker.logged_error(text.format("n2"), unknown_leader=("n1", "n2"))
 
     with pytest.raises(Violation, match="log: unexpected error in the log: refused a leader: n2"):
         cluster.run(0)

@@ -1,4 +1,4 @@
-"""What the judges must say when a start does not finish what a crash has cut off in the middle of a snapshot."""
+"""Tests that the checkers detect incomplete recovery from a crash in the middle of a snapshot."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ def cluster():
 
 
 def die(cluster, way, window):
-    """Go through ``way`` until a server has died in ``window``: the write that is cut off may have landed."""
+    """Repeat ``way`` until a server crashes in ``window``. An interrupted write may still reach the disk."""
     exercise, rng = HalfDone(cluster), Random(1)
     for _ in range(40):
         getattr(exercise, way)(exercise._leader_at_work(), rng)
         cluster.scheduler.unhold(exercise)
         cluster.heal()
         cluster.revive_all()
-        if window in cluster.judge.coverage:
+        if window in cluster.checker.coverage:
             return
     pytest.fail(f"no server died in the window {window!r}")
 
 
 @replaces_a_part
 @pytest.mark.parametrize("way", ["_with_lagging_log", "_with_diverged_log"])
-def test_a_start_that_believes_the_log_which_a_snapshot_was_to_replace(cluster, way, monkeypatch):
+def test_restart_that_trusts_a_log_replaced_by_a_snapshot_is_detected(cluster, way, monkeypatch):
     monkeypatch.setattr(NodeLog, "_fit_to_snapshot", lambda log: None)
 
     with pytest.raises(Violation, match=r"start: n\d failed to start after a crash|I\d: n\d"):
@@ -53,7 +53,7 @@ def test_a_start_that_believes_the_log_which_a_snapshot_was_to_replace(cluster, 
         EndChecks(cluster).check_equal_states(10.0)
 
 
-def test_a_start_that_does_not_go_on_with_a_compaction(cluster, monkeypatch):
+def test_restart_that_does_not_resume_compaction_is_detected(cluster, monkeypatch):
     compact, begun = NodeContext.compact, []
 
     def not_at_first(context):
@@ -70,7 +70,7 @@ def test_a_start_that_does_not_go_on_with_a_compaction(cluster, monkeypatch):
         EndChecks(cluster).check_rest()
 
 
-def test_a_snapshot_of_the_leaders_behind_which_the_old_log_is_kept(cluster, monkeypatch):
+def test_old_log_kept_after_installing_a_snapshot_is_detected(cluster, monkeypatch):
     compact, grow_up, installed = NodeContext.compact, install_snapshot.grow_up, []
     monkeypatch.setattr(install_snapshot, "grow_up", lambda node: grow_up(node) or installed.append(node))
     monkeypatch.setattr(
@@ -96,7 +96,7 @@ def test_a_snapshot_of_the_leaders_behind_which_the_old_log_is_kept(cluster, mon
         ("_during_local_snapshot", OWN_LOG_LEFT),
     ],
 )
-def test_a_server_that_dies_in_the_middle_of_a_snapshot_goes_on(cluster, way, window):
+def test_server_recovers_from_a_crash_during_a_snapshot(cluster, way, window):
     assert window in WINDOWS
 
     die(cluster, way, window)

@@ -1,4 +1,4 @@
-"""Runs stop between each two durable steps of a server that belong together."""
+"""Tests that the simulator crashes servers between every pair of related durable writes."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ SHORT_LOGS = Config(
 )
 
 
-def test_a_crash_hits_every_window():
-    # Dearer than others, for it is what shows that starts are simulated after every kind of crash.
+def test_crashes_hit_every_window():
+    # This test is slower than most, but it shows that recovery is simulated after every kind of crash.
     faults = [CrashBetweenSteps(0.01, 1000.0), CutNewLeader(0.5, 1.0), CrashAfterSnapshot(1.0, 1.0)]
     with SimCluster(3, 12, config=SHORT_LOGS, limits=Limits(compact_entries=2), faults=faults) as cluster:
         cluster.client(rate=50)
-        cluster.run_until(lambda: not never_hit(cluster.judge.coverage), 60)
+        cluster.run_until(lambda: not never_hit(cluster.checker.coverage), 60)
 
 
-def test_a_campaign_says_which_windows_were_never_hit():
+def test_summary_lists_crash_windows_that_were_never_hit():
     hit, *missed = WINDOWS
     totals = Totals(seeds=1, coverage={hit: (3, 1), "leader elected": (1, 1)})
 

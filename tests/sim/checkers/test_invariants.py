@@ -1,4 +1,4 @@
-"""The judge reports every promise that is broken on purpose: by a planted bug, or by a forged event."""
+"""Tests that the invariant checker reports violations caused by forged events and injected bugs."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def start():
 
 @pytest.fixture
 def busy(start):
-    """A cluster with a leader and some entries that every server has applied."""
+    """Return a cluster with a leader and some entries that every server has applied."""
     cluster = start()
     for _ in range(3):
         cluster.apply(PUT)
@@ -67,8 +67,8 @@ def busy(start):
     return cluster
 
 
-def condemned(cluster, promise, text, seconds=0.001):
-    with pytest.raises(Violation, match=f"^{promise}: .*{text}"):
+def assert_violation(cluster, invariant, text, seconds=0.001):
+    with pytest.raises(Violation, match=f"^{invariant}: .*{text}"):
         cluster.run(seconds)
 
 
@@ -83,19 +83,19 @@ def others(cluster):
 def sends(cluster, server, to, **fields):
     term = fields.pop("term", cluster.leader().raft.term)
     header = RpcHeader(server.id, server.address)
-    cluster.judge.request_sent(server.address, to.address, AppendEntriesRequest(header, term, **fields))
+    cluster.checker.request_sent(server.address, to.address, AppendEntriesRequest(header, term, **fields))
 
 
-def test_a_follower_that_sends_entries_as_a_leader(busy):
+def test_follower_that_sends_entries_is_detected(busy):
     _, (follower, other) = others(busy)
 
     sends(busy, follower, other)
 
-    condemned(busy, "I1", "sent entries in term 2 but is not the leader")
+    assert_violation(busy, "I1", "sent entries in term 2 but is not the leader")
 
 
 @pytest.mark.parametrize(
-    ("fields", "promise", "text"),
+    ("fields", "invariant", "text"),
     [
         ({"prev_log_entry": 3, "prev_log_term": 1}, "I2", "which are not in its log for term 2"),
         (
@@ -112,12 +112,12 @@ def test_a_follower_that_sends_entries_as_a_leader(busy):
         ({"prev_log_entry": 9, "prev_log_term": 2, "leader_commit_index": 9}, "I6", "own commit index is 5"),
     ],
 )
-def test_a_leader_that_sends_what_it_should_not(busy, fields, promise, text):
+def test_invalid_append_request_from_the_leader_is_detected(busy, fields, invariant, text):
     first, (other, _) = others(busy)
 
     sends(busy, first, other, **fields)
 
-    condemned(busy, promise, text)
+    assert_violation(busy, invariant, text)
 
 
 @pytest.mark.parametrize(
@@ -128,34 +128,34 @@ def test_a_leader_that_sends_what_it_should_not(busy, fields, promise, text):
         ({"term": 2, "success": True}, "acknowledged entry 8 of term 2, but its durable log ends at 5"),
     ],
 )
-def test_an_answer_that_the_disk_does_not_back(busy, response, text):
+def test_append_response_not_backed_by_the_disk_is_detected(busy, response, text):
     first, (follower, _) = others(busy)
     header = RpcHeader(first.id, first.address)
     request = AppendEntriesRequest(header, 2, prev_log_entry=8, prev_log_term=2)
 
-    busy.judge.response_sent(
+    busy.checker.response_sent(
         follower.address, first.address, request, AppendEntriesResponse(header, **response)
     )
 
-    condemned(busy, "I8", text)
+    assert_violation(busy, "I8", text)
 
 
-def test_a_vote_that_is_not_on_disk(busy):
+def test_vote_that_is_not_persisted_is_detected(busy):
     first, (follower, _) = others(busy)
     header = RpcHeader(first.id, first.address)
 
-    busy.judge.response_sent(
+    busy.checker.response_sent(
         follower.address,
         first.address,
         RequestVoteRequest(header, 7, 9, 9),
         RequestVoteResponse(header, 7, granted=True),
     )
 
-    condemned(busy, "I8", "granted n\\d a vote in term 7")
+    assert_violation(busy, "I8", "granted n\\d a vote in term 7")
 
 
 @pytest.mark.parametrize(
-    ("transaction", "promise", "text"),
+    ("transaction", "invariant", "text"),
     [
         (Transaction(logs=[Log(9, 2)]), "I9", "a gap"),
         (Transaction(logs=[Log(6, 1)]), "I3", "after an entry of term 2"),
@@ -168,167 +168,167 @@ def test_a_vote_that_is_not_on_disk(busy):
         ),
     ],
 )
-def test_a_disk_that_takes_what_it_should_not(busy, transaction, promise, text):
+def test_invalid_disk_write_is_detected(busy, transaction, invariant, text):
     _, (follower, _) = others(busy)
 
-    busy.judge.disk_changed(follower.id, transaction)
+    busy.checker.disk_changed(follower.id, transaction)
 
-    condemned(busy, promise, text)
+    assert_violation(busy, invariant, text)
 
 
-def test_an_acknowledged_entry_that_is_dropped_in_the_same_term(busy):
+def test_acknowledged_entry_deleted_in_the_same_term_is_detected(busy):
     first, (follower, other) = others(busy)
     busy.partition([first, follower], [other])
     busy.freeze(other)
-    busy.judge.committed.pop()  # as if the last entry were not committed yet
+    busy.checker.committed.pop()  # Pretend that the last entry is not committed yet.
 
-    busy.judge.disk_changed(follower.id, Transaction(delete=(5, 5)))
+    busy.checker.disk_changed(follower.id, Transaction(delete=(5, 5)))
 
-    condemned(busy, "I7", "acknowledging entry 5 in the same term 2")
+    assert_violation(busy, "I7", "acknowledging entry 5 in the same term 2")
 
 
-def test_a_state_machine_that_gets_an_entry_twice(busy):
+def test_entry_applied_twice_is_detected(busy):
     _, (follower, _) = others(busy)
 
-    busy.judge.applied(follower, busy.judge.committed[5], None)
+    busy.checker.applied(follower, busy.checker.committed[5], None)
 
-    condemned(busy, "I5", "applied entry 5 after entry 5")
+    assert_violation(busy, "I5", "applied entry 5 after entry 5")
 
 
-def test_a_state_machine_that_skips_an_entry(busy):
+def test_entry_skipped_by_the_fsm_is_detected(busy):
     _, (follower, _) = others(busy)
-    busy.judge.seen(follower.id).applied = 3
+    busy.checker.seen(follower.id).applied = 3
 
-    busy.judge.applied(follower, busy.judge.committed[5], None)
+    busy.checker.applied(follower, busy.checker.committed[5], None)
 
-    condemned(busy, "I5", "but skipped entry 4")
+    assert_violation(busy, "I5", "but skipped entry 4")
 
 
-def test_a_state_machine_that_gets_another_instant_than_the_others(busy):
+def test_entry_applied_with_a_different_timestamp_is_detected(busy):
     _, (follower, _) = others(busy)
-    busy.judge.seen(follower.id).applied = 4
-    log = busy.judge.committed[5]
+    busy.checker.seen(follower.id).applied = 4
+    log = busy.checker.committed[5]
 
-    busy.judge.applied(
+    busy.checker.applied(
         follower, Log(5, log.term, log.type, log.data, appended_at=1, encoded=log.encoded), None
     )
 
-    condemned(busy, "I5", "with an appended_at that differs from the replicated value")
+    assert_violation(busy, "I5", "with an appended_at that differs from the replicated value")
 
 
-def test_an_applied_index_that_is_ahead_of_a_restore(busy):
+def test_applied_index_ahead_of_a_restore_is_detected(busy):
     _, (follower, _) = others(busy)
 
-    busy.judge.restoring(follower, SnapshotMeta("2-5-1", 5, 2, busy.judge.members, 1, 0))
+    busy.checker.restoring(follower, SnapshotMeta("2-5-1", 5, 2, busy.checker.members, 1, 0))
 
-    condemned(busy, "I9", "reported entry 5 as applied before restoring")
+    assert_violation(busy, "I9", "reported entry 5 as applied before restoring")
 
 
-def test_a_leader_that_stores_an_entry_after_it_has_voted_in_a_later_term(busy):
+def test_leader_that_appends_after_voting_in_a_later_term_is_detected(busy):
     first, _ = others(busy)
-    busy.judge.seen(first.id).ballot = Ballot(3, "n9")
+    busy.checker.seen(first.id).ballot = Ballot(3, "n9")
 
-    busy.judge.disk_changed(first.id, Transaction(logs=(Log(6, 2),)))
+    busy.checker.disk_changed(first.id, Transaction(logs=(Log(6, 2),)))
 
-    condemned(busy, "I7", "still acting as the leader of term 2 after persisting a later term")
+    assert_violation(busy, "I7", "still acting as the leader of term 2 after persisting a later term")
 
 
-def test_a_change_of_members_that_is_not_committed(busy):
+def test_acknowledged_but_uncommitted_membership_change_is_detected(busy):
     future = IndexFuture(busy.servers["n1"].raft._runtime)
     future._index = 6
     future.try_set_result(None)
 
-    busy.judge.check_change("n1", future)
+    busy.checker.check_change("n1", future)
 
-    condemned(busy, "I11", "configuration 6 is in effect, but it is not committed")
-
-
-def test_a_change_of_members_upon_another_configuration_than_it_names(busy):
-    busy.judge.member_watch.before[6] = 1
-
-    busy.judge.check_follows(6, 1)
-    busy.judge.check_follows(6, 4)
-
-    condemned(busy, "I10", "required configuration 4, but configuration 1 was in effect")
+    assert_violation(busy, "I11", "configuration 6 is in effect, but it is not committed")
 
 
-def test_a_snapshot_that_is_older_than_the_question_for_it(busy):
-    busy.judge.check_snapshot(busy.leader().raft, 5, 4)
+def test_membership_change_based_on_the_wrong_configuration_is_detected(busy):
+    busy.checker.member_watch.before[6] = 1
 
-    condemned(busy, "I5", "applied entry 5 .*, but the snapshot ends at 4")
+    busy.checker.check_follows(6, 1)
+    busy.checker.check_follows(6, 4)
 
-
-def test_a_command_that_was_refused_and_is_committed(busy):
-    busy.judge.not_applied(PUT)
-
-    condemned(busy, "I11", "was rejected but is committed")
+    assert_violation(busy, "I10", "required configuration 4, but configuration 1 was in effect")
 
 
-def test_a_caller_that_is_not_woken(busy):
+def test_snapshot_older_than_its_request_is_detected(busy):
+    busy.checker.check_snapshot(busy.leader().raft, 5, 4)
+
+    assert_violation(busy, "I5", "applied entry 5 .*, but the snapshot ends at 4")
+
+
+def test_rejected_command_that_is_committed_is_detected(busy):
+    busy.checker.not_applied(PUT)
+
+    assert_violation(busy, "I11", "was rejected but is committed")
+
+
+def test_caller_that_is_not_woken_is_detected(busy):
     outcome = Outcome(PUT)
     outcome.answered_at = busy.now - 1.0
 
-    busy.judge.woken(busy.leader(), outcome, 0.0)
+    busy.checker.woken(busy.leader(), outcome, 0.0)
 
-    condemned(busy, "I11", "was not woken")
+    assert_violation(busy, "I11", "was not woken")
 
 
-def test_a_future_that_changes_its_mind(busy):
+def test_future_whose_result_changes_is_detected(busy):
     first = busy.leader()
     future = first.raft.apply(PUT)
-    busy.judge.asked(first, first.group, PUT, future)
+    busy.checker.asked(first, first.group, PUT, future)
     busy.run(0.2)
     assert future.done()
 
     future._result = "something else"
-    busy.judge.futures.check_all()
+    busy.checker.futures.check_all()
 
-    condemned(busy, "I11", "to 'something else'")
-
-
-# ── planted bugs ──
+    assert_violation(busy, "I11", "to 'something else'")
 
 
-def test_a_candidate_that_wins_with_its_own_vote(start, monkeypatch):
+# ── injected bugs ──
+
+
+def test_candidate_that_wins_with_only_its_own_vote_is_detected(start, monkeypatch):
     monkeypatch.setattr(candidate, "is_elected", lambda configuration, votes: True)
 
-    condemned(start(), "I1", "without a quorum", 5)
+    assert_violation(start(), "I1", "without a quorum", 5)
 
 
 @replaces_a_part
-def test_a_leader_that_commits_entries_of_older_terms_by_counting(start, monkeypatch):
+def test_committing_older_term_entries_by_counting_replicas_is_detected(start, monkeypatch):
     monkeypatch.setattr(
         inflight,
         "leader_commit_index",
         lambda now, matched, first: max(now, sorted(matched)[(len(matched) - 1) // 2]),
     )
 
-    condemned(start(), "I6", "of term 1 by counting", 5)
+    assert_violation(start(), "I6", "of term 1 by counting", 5)
 
 
 @replaces_a_part
-def test_a_leader_that_commits_what_is_on_too_few_disks(start, monkeypatch):
+def test_commit_without_a_quorum_is_detected(start, monkeypatch):
     monkeypatch.setattr(inflight, "leader_commit_index", lambda now, matched, first: max(matched))
 
-    condemned(start(servers=5), "I6", "durable on only", 5)
+    assert_violation(start(servers=5), "I6", "durable on only", 5)
 
 
-def test_a_vote_that_is_kept_in_memory(start, monkeypatch):
+def test_hard_state_kept_only_in_memory_is_detected(start, monkeypatch):
     monkeypatch.setattr(NodeState, "save_ballot", lambda self, ballot: setattr(self, "ballot", ballot))
 
-    condemned(start(), "I8", "is acting on", 5)
+    assert_violation(start(), "I8", "is acting on", 5)
 
 
-def test_a_leader_that_ignores_its_lease(busy, monkeypatch):
+def test_leader_that_skips_check_quorum_is_detected(busy, monkeypatch):
     monkeypatch.setattr(Lease, "has_ended", lambda self: False)
 
     busy.partition([busy.leader()])
 
-    condemned(busy, "lease", "without a response from a quorum", 5)
+    assert_violation(busy, "lease", "without a response from a quorum", 5)
 
 
-def test_a_leader_that_ignores_its_lease_is_found_though_it_is_held_now_and_then(busy, monkeypatch):
-    """Only the time in which it was held is excused, not all the time between two looks."""
+def test_leader_that_skips_check_quorum_is_detected_despite_pauses(busy, monkeypatch):
+    """Only the time spent paused is excused, not the entire interval between two checks."""
     monkeypatch.setattr(Lease, "has_ended", lambda self: False)
     old = busy.leader()
     busy.partition([old])
@@ -341,7 +341,7 @@ def test_a_leader_that_ignores_its_lease_is_found_though_it_is_held_now_and_then
             busy.run(0.199)
 
 
-def test_a_follower_that_never_stands_for_election(busy, monkeypatch):
+def test_follower_that_never_campaigns_is_detected(busy, monkeypatch):
     monkeypatch.setattr(Follower, "_election_at", lambda self: self._node.runtime.now() + 1.0)
 
     busy.crash(busy.leader())
@@ -349,50 +349,50 @@ def test_a_follower_that_never_stands_for_election(busy, monkeypatch):
     with pytest.raises(Violation, match="campaign: n\\d did not start an election"):
         for _ in range(100):
             busy.run(0.05)
-            busy.judge.timekeeper.tick()
+            busy.checker.timekeeper.tick()
 
 
-def test_a_snapshot_that_was_lost_on_its_way_is_no_reason_not_to_stand(busy, monkeypatch):
+def test_snapshot_lost_in_transit_is_no_excuse_for_not_campaigning(busy, monkeypatch):
     monkeypatch.setattr(Follower, "_election_at", lambda self: self._node.runtime.now() + 1.0)
     leader = busy.leader()
-    header, members = RpcHeader(leader.id, leader.address), busy.judge.seen(leader.id).disk.members
+    header, members = RpcHeader(leader.id, leader.address), busy.checker.seen(leader.id).disk.members
     lost = InstallSnapshotRequest(header, leader.raft.term, 3, leader.raft.term, members, 1, 10)
     for server in busy.servers.values():
         if server is not leader:
-            busy.judge.request_sent(leader.address, server.address, lost)
+            busy.checker.request_sent(leader.address, server.address, lost)
 
     busy.crash(leader)
 
     with pytest.raises(Violation, match="campaign: n\\d did not start an election"):
         for _ in range(100):
             busy.run(0.05)
-            busy.judge.timekeeper.tick()
+            busy.checker.timekeeper.tick()
 
 
-def test_a_wiped_server_has_its_time_to_stand_once_it_may(start):
-    """Until others have told it who they are, it hears from nobody and must not stand."""
+def test_campaign_deadline_of_a_wiped_server_starts_once_it_may_campaign(start):
+    """Until it learns the configuration from its peers, the server has no leader and must not campaign."""
     cluster = start()
-    everybody_alone = [[server] for server in cluster.servers.values()]
+    isolated = [[server] for server in cluster.servers.values()]
     wiped = cluster.servers["n1"]
-    cluster.partition(*everybody_alone)  # before anything is committed
+    cluster.partition(*isolated)  # Partition before anything is committed.
     cluster.wipe(wiped)
     cluster.restart(wiped)
     for _ in range(200):
         cluster.run(0.05)
-        cluster.judge.timekeeper.tick()
-    members = cluster.judge.seen(wiped.id).disk.members
+        cluster.checker.timekeeper.tick()
+    members = cluster.checker.seen(wiped.id).disk.members
     assert not members.is_voter(wiped.id)
 
     cluster.heal()
     assert cluster.scheduler.wait_until(lambda: wiped.disk.last_index == 1, cluster.now + 20.0)
-    cluster.partition(*everybody_alone)
+    cluster.partition(*isolated)
     cluster.run(0.05)
-    cluster.judge.timekeeper.tick()
+    cluster.checker.timekeeper.tick()
 
     cluster.run_until(lambda: wiped.raft.state is RaftState.CANDIDATE)
 
 
-def test_a_follower_whose_disk_is_long_in_returning_is_excused(busy):
+def test_follower_with_a_slow_disk_write_is_excused(busy):
     follower = next(server for server in busy.servers.values() if server is not busy.leader())
     follower.disk.conditions.late_return = 20.0
     busy.apply(PUT)
@@ -401,15 +401,15 @@ def test_a_follower_whose_disk_is_long_in_returning_is_excused(busy):
     busy.partition([follower])
     while busy.held_for() > 0:
         busy.run(0.05)
-        busy.judge.timekeeper.tick()
+        busy.checker.timekeeper.tick()
 
     busy.heal()
     busy.check()
 
 
-def test_a_leader_that_was_frozen_between_two_looks_is_excused(busy):
-    """Nobody need have looked meanwhile: nobody looks while nothing is sent."""
-    leader, timekeeper = busy.leader(), busy.judge.timekeeper
+def test_leader_paused_between_two_checks_is_excused(busy):
+    """No check may have run during the pause, because checks run only when a message is sent."""
+    leader, timekeeper = busy.leader(), busy.checker.timekeeper
     busy.scheduler.hold("the others", lambda task: task.group is not leader.group)
     busy.run(0.1)
     timekeeper.tick()
@@ -423,22 +423,22 @@ def test_a_leader_that_was_frozen_between_two_looks_is_excused(busy):
     assert timekeeper.silence(leader.id) == pytest.approx(silence, abs=0.001)
 
 
-def test_a_leader_whose_disk_is_long_in_keeping_a_snapshot_from_outside_is_excused(busy):
+def test_leader_that_is_slow_to_persist_a_user_restore_is_excused(busy):
     leader = busy.leader()
     busy.slow_disk(leader, 5.0)
 
     reply = restore(busy, leader, b'{"x": "outside"}')
 
-    assert reply.error is not None  # the others did not wait for it
+    assert reply.error is not None  # The other servers did not wait for this leader.
     busy.slow_disk(leader, 0.0)
     busy.check()
 
 
-def hold_next(cluster, server, is_meant, seconds):
-    """Hold the next thread that ``is_meant`` after it has read the server's clock."""
+def pause_next_thread(cluster, server, predicate, seconds):
+    """Pause the next thread that matches ``predicate`` right after it reads the server's clock."""
 
     def draw():
-        if not is_meant(cluster.scheduler.current):
+        if not predicate(cluster.scheduler.current):
             return 0.0
         server.clock.held_after_read = None
         return seconds
@@ -447,9 +447,9 @@ def hold_next(cluster, server, is_meant, seconds):
     cluster.run_until(lambda: server.clock.held_after_read is None)
 
 
-def test_a_shutdown_may_complain_of_a_thread_that_a_fault_holds(busy):
+def test_shutdown_may_report_a_thread_paused_by_a_fault_as_stuck(busy):
     leader = busy.leader()
-    hold_next(busy, leader, lambda task: "-beat-" in task.name, 20.0)
+    pause_next_thread(busy, leader, lambda task: "-beat-" in task.name, 20.0)
     (held,) = [task for task in busy.scheduler.tasks(leader.group) if task.is_held and "-beat-" in task.name]
 
     leader.raft.shutdown(0)
@@ -458,47 +458,47 @@ def test_a_shutdown_may_complain_of_a_thread_that_a_fault_holds(busy):
     assert held.is_held and not any(task.name.endswith("-main") for task in busy.scheduler.tasks(held.group))
 
 
-def test_a_shutdown_may_not_complain_of_a_thread_that_hangs_by_itself(busy):
+def test_stuck_thread_that_no_fault_paused_is_a_violation(busy):
     leader = busy.leader()
-    hold_next(busy, leader, lambda task: "-beat-" in task.name, 20.0)
+    pause_next_thread(busy, leader, lambda task: "-beat-" in task.name, 20.0)
 
     with pytest.raises(Violation, match="does not end"):
         name = f"pyraft-{leader.id}-read"
-        busy.judge.logged_error(f"thread {name} does not end:\n", stuck_thread=name)
+        busy.checker.logged_error(f"thread {name} does not end:\n", stuck_thread=name)
         busy.run(0.1)
 
 
 @pytest.mark.parametrize("by", ["its clock", "its disk"])
-def test_nothing_is_promised_to_commands_while_a_thread_is_still_held(busy, by):
+def test_command_latency_is_not_checked_while_a_thread_is_paused(busy, by):
     leader, _ = others(busy)
     if by == "its clock":
-        hold_next(busy, leader, lambda task: task.name.endswith("-main"), 30.0)
+        pause_next_thread(busy, leader, lambda task: task.name.endswith("-main"), 30.0)
     else:
         busy.slow_disk(leader, 30.0)
         leader.raft.apply(PUT)
         busy.run_until(lambda: busy.held_for() > 0)
         busy.slow_disk(leader, 0.0)
     busy.partition([leader])
-    busy.run(5.0)  # so that another one leads, too
+    busy.run(5.0)  # Give another server time to become leader as well.
     for _ in range(3):
         busy.client(rate=5.0)
 
     busy.check()
 
 
-def test_a_thread_that_is_held_may_outlast_the_shutdown(busy):
+def test_paused_thread_may_outlive_the_shutdown(busy):
     _, (follower, _) = others(busy)
-    hold_next(busy, follower, lambda task: task.name.startswith("net-"), 1.0)
+    pause_next_thread(busy, follower, lambda task: task.name.startswith("net-"), 1.0)
     group = follower.group
 
     follower.raft.shutdown().result(60.0)
 
-    busy.judge.ends.check_stopped(follower, group)
+    busy.checker.ends.check_stopped(follower, group)
 
 
-def test_a_thread_that_goes_on_is_not_excused_because_another_one_was_held(busy):
+def test_leaked_thread_is_not_excused_by_another_paused_thread(busy):
     _, (follower, _) = others(busy)
-    hold_next(busy, follower, lambda task: task.name.endswith("-main"), 30.0)
+    pause_next_thread(busy, follower, lambda task: task.name.endswith("-main"), 30.0)
     busy.restart(follower)
     group = follower.group
     busy.scheduler.spawn("left-over", lambda: busy.scheduler.sleep(5.0), group, is_ours=True)
@@ -506,24 +506,24 @@ def test_a_thread_that_goes_on_is_not_excused_because_another_one_was_held(busy)
     follower.raft.shutdown().result(60.0)
 
     with pytest.raises(Violation, match="I12: the shutdown of .* left threads"):
-        busy.judge.ends.check_stopped(follower, group)
+        busy.checker.ends.check_stopped(follower, group)
 
 
-def test_a_wait_counts_from_when_threads_were_let_go(busy):
-    """Nobody need have looked while they were held: time jumps where nothing can run."""
+def test_wait_is_measured_from_when_threads_were_resumed(busy):
+    """No check may have run during the pause, because virtual time jumps when no thread can run."""
     scheduler, began = busy.scheduler, busy.now
     scheduler.hold("callers", lambda task: task.name.startswith("user-"))
     busy.run(1.0)
     scheduler.unhold("callers")
 
     assert busy.now - began > 0.99
-    assert busy.judge.timekeeper.could_act_for("n1", began) == 0.0
+    assert busy.checker.timekeeper.could_act_for("n1", began) == 0.0
     busy.run(0.5)
-    assert 0.4 < busy.judge.timekeeper.could_act_for("n1", began) < 0.6
+    assert 0.4 < busy.checker.timekeeper.could_act_for("n1", began) < 0.6
 
 
 @replaces_a_part
-def test_a_replicator_that_is_not_poked(busy, monkeypatch):
+def test_replicator_that_is_never_notified_is_detected(busy, monkeypatch):
     monkeypatch.setattr(Replicator, "poke", lambda self: None)
     monkeypatch.setattr(Replicator, "offer", lambda self, *of_entries: False)
 
@@ -532,7 +532,7 @@ def test_a_replicator_that_is_not_poked(busy, monkeypatch):
 
 
 @replaces_a_part
-def test_answers_that_go_to_the_wrong_callers(start, monkeypatch):
+def test_results_delivered_to_the_wrong_callers_are_detected(start, monkeypatch):
     committed = FsmRunner.committed
     monkeypatch.setattr(
         FsmRunner,
@@ -542,10 +542,10 @@ def test_answers_that_go_to_the_wrong_callers(start, monkeypatch):
     cluster = start()
     cluster.client(rate=50, burst=20)
 
-    condemned(cluster, "I11", "succeeded", 5)
+    assert_violation(cluster, "I11", "succeeded", 5)
 
 
-def test_a_future_that_two_can_finish(start, monkeypatch):
+def test_future_that_can_be_resolved_twice_is_detected(start, monkeypatch):
     def finish(self, value, error, run_callbacks=True):
         self._unclaimed = True
         return own(self, value, error, run_callbacks)
@@ -555,7 +555,7 @@ def test_a_future_that_two_can_finish(start, monkeypatch):
     cluster = start()
     first = cluster.leader()
     future = first.raft.apply(PUT)
-    cluster.judge.asked(first, first.group, PUT, future)
+    cluster.checker.asked(first, first.group, PUT, future)
     cluster.run(0.2)
 
     future.try_set_exception(NotLeaderError("n1"))
@@ -563,7 +563,7 @@ def test_a_future_that_two_can_finish(start, monkeypatch):
         cluster.check()
 
 
-def test_a_server_that_stops_by_itself_and_leaves_a_thread(busy, monkeypatch):
+def test_thread_leaked_by_a_failed_server_is_detected(busy, monkeypatch):
     finish = Node._finish
 
     def leave_a_thread(self, stuck):
@@ -576,10 +576,10 @@ def test_a_server_that_stops_by_itself_and_leaves_a_thread(busy, monkeypatch):
 
     busy.apply(PUT)
 
-    condemned(busy, "I12", "stopped itself and left threads", 8)
+    assert_violation(busy, "I12", "stopped itself and left threads", 8)
 
 
-def test_an_error_that_is_logged(busy, monkeypatch):
+def test_logged_error_is_a_violation(busy, monkeypatch):
     beat = Heartbeat._beat
 
     def complain(self):
@@ -588,16 +588,16 @@ def test_an_error_that_is_logged(busy, monkeypatch):
 
     monkeypatch.setattr(Heartbeat, "_beat", complain)
 
-    condemned(busy, "log", "this should not be", 1)
+    assert_violation(busy, "log", "this should not be", 1)
 
 
-def test_what_a_crashed_server_logs_on_its_way_out_is_no_error(busy):
+def test_errors_logged_by_a_crashing_server_are_ignored(busy):
     busy.crash(busy.leader())
 
     busy.check()
 
 
-def test_a_thread_that_is_held_again_and_again_is_not_excused_for_ever(busy):
+def test_repeatedly_paused_thread_is_not_excused_forever(busy):
     _, (follower, _) = others(busy)
     group, scheduler = follower.group, busy.scheduler
 
@@ -607,15 +607,15 @@ def test_a_thread_that_is_held_again_and_again_is_not_excused_for_ever(busy):
             scheduler.sleep(0.03)
 
     scheduler.spawn("left-over", go_on, group, is_ours=True)
-    for server in busy.servers.values():  # so that nothing else tells of it
+    for server in busy.servers.values():  # Stop every server, so that no other checker reports first.
         server.raft.shutdown().result(60.0)
 
     with pytest.raises(Violation, match="I12: .* left threads"):
-        busy.judge.ends.check_stopped(follower, group)
+        busy.checker.ends.check_stopped(follower, group)
 
 
-def test_a_server_whose_main_thread_waits_for_a_lock_of_a_held_thread_is_excused(busy):
-    """A caller was stopped where it stood, inside the queue."""
+def test_server_blocked_on_a_lock_of_a_paused_thread_is_excused(busy):
+    """A caller is paused while it holds the lock of the proposal queue."""
     _, (follower, _) = others(busy)
     scheduler, queue = busy.scheduler, follower.raft._node.context.proposals
 
@@ -630,7 +630,7 @@ def test_a_server_whose_main_thread_waits_for_a_lock_of_a_held_thread_is_excused
     busy.partition([follower])
     for _ in range(100):
         busy.run(0.05)
-        busy.judge.timekeeper.tick()
+        busy.checker.timekeeper.tick()
 
     scheduler.unhold("callers")
     busy.heal()
@@ -638,7 +638,7 @@ def test_a_server_whose_main_thread_waits_for_a_lock_of_a_held_thread_is_excused
 
 
 @pytest.mark.parametrize("kind", ["-fsm", "-notify", "-snap"])
-def test_a_server_that_gives_up_may_keep_a_thread_for_as_long_as_that_is_held(busy, kind):
+def test_failed_server_may_keep_a_thread_while_that_thread_is_paused(busy, kind):
     _, (follower, _) = others(busy)
     group = follower.group
     busy.scheduler.hold("a thread", lambda task: task.group is group and task.name.endswith(kind))
@@ -650,14 +650,14 @@ def test_a_server_that_gives_up_may_keep_a_thread_for_as_long_as_that_is_held(bu
 
 
 @pytest.mark.parametrize("restores", [True, False])
-def test_a_restored_state_is_the_same_in_the_form_that_a_state_machine_gives_it(restores):
+def test_restored_state_is_compared_in_the_fsms_own_encoding(restores):
     def written_anew(state):
         if not restores:
             raise ValueError("a state machine of a user's own")
         return state.lower()
 
     told = []
-    watch = RestoreWatch(lambda promise, text: told.append(promise), written_anew)
+    watch = RestoreWatch(lambda invariant, text: told.append(invariant), written_anew)
     meta = SnapshotMeta("1-5-1", 5, 1, Configuration(), 0, 3)
     watch.begins(DiskLog(), StoredSnapshot(meta, b"ABC"))
 
@@ -669,21 +669,21 @@ def test_a_restored_state_is_the_same_in_the_form_that_a_state_machine_gives_it(
     assert told[-1:] == ["I5"]
 
 
-# ── situations ──
+# ── coverage ──
 
 
-def test_unknown_situations_are_refused():
+def test_unknown_coverage_situation_is_rejected():
     coverage = Coverage()
 
     with pytest.raises(ConfigError, match="unknown situation 'nonsense'"):
         coverage.reached("nonsense")
 
 
-def test_what_was_never_reached_is_listed(busy):
+def test_unreached_situations_are_listed(busy):
     busy.crash(busy.leader())
     busy.check()
 
-    never = never_reached(busy.judge.coverage)
+    never = never_reached(busy.checker.coverage)
 
     assert "leader crashed" not in never
     assert "disk wiped" in never

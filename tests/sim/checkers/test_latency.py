@@ -1,4 +1,4 @@
-"""What the judges must say when an answer counts for too long, a waiter is forgotten, or the last news is lost."""
+"""Tests that the checkers detect stale responses, forgotten waiters and lost notifications."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def cluster():
         yield cluster
 
 
-def test_an_answer_that_counts_from_its_arrival(cluster, monkeypatch):
+def test_contact_time_later_than_the_request_is_detected(cluster, monkeypatch):
     def heard(session, sent_at):
         session.contact = max(session.contact, sent_at + 0.001)
         return False
@@ -58,7 +58,7 @@ def test_an_answer_that_counts_from_its_arrival(cluster, monkeypatch):
         cluster.run(2.0)
 
 
-def test_a_peer_that_is_counted_for_what_it_has_not_got(cluster):
+def test_match_index_beyond_the_peers_log_is_detected(cluster):
     leader = cluster.leader()
     cluster.run(0.5)
 
@@ -68,7 +68,7 @@ def test_a_peer_that_is_counted_for_what_it_has_not_got(cluster):
         cluster.run(1.0)
 
 
-def test_waiters_that_nobody_wakes(cluster, monkeypatch):
+def test_waiters_that_are_never_woken_are_detected(cluster, monkeypatch):
     cluster.leader()
     monkeypatch.setattr(Waiters, "notify", lambda waiters: None)
 
@@ -77,7 +77,7 @@ def test_waiters_that_nobody_wakes(cluster, monkeypatch):
 
 
 @replaces_a_part
-def test_a_barrier_that_is_through_at_its_commit(cluster, monkeypatch):
+def test_barrier_resolved_at_commit_instead_of_apply_is_detected(cluster, monkeypatch):
     committed = FsmRunner.committed
 
     def too_early(runner, logs, futures=None):
@@ -93,7 +93,7 @@ def test_a_barrier_that_is_through_at_its_commit(cluster, monkeypatch):
 
 
 @replaces_a_part
-def test_streams_that_end_again_and_again(cluster, monkeypatch):
+def test_repeatedly_failing_replication_streams_are_detected(cluster, monkeypatch):
     stage = NodeLog.stage
 
     def forgetful(log, logs):
@@ -103,14 +103,15 @@ def test_streams_that_end_again_and_again(cluster, monkeypatch):
 
     monkeypatch.setattr(NodeLog, "stage", forgetful)
 
-    # Whichever judge is first: it asks the store for what it has not written yet, and its streams end.
+    # The leader reads entries that it has not stored yet, so its streams fail. Any of several checkers may
+    # report this first.
     seen = r"n\d opened \d+ streams to its peers|I9: n\d requested entry|excess (bytes of )?entries in memory"
     with pytest.raises(Violation, match=seen):
         cluster.check()
 
 
 @replaces_a_part
-def test_a_server_that_came_back_and_missed_the_last_news(cluster, monkeypatch):
+def test_restarted_server_that_misses_the_last_commit_is_detected(cluster, monkeypatch):
     cluster.client(rate=20.0)
     cluster.run(2.0)
     catch_up = FsmRunner.apply_up_to
@@ -120,7 +121,7 @@ def test_a_server_that_came_back_and_missed_the_last_news(cluster, monkeypatch):
         cluster.check()
 
 
-def test_a_leader_that_refuses_commands_for_good(cluster, monkeypatch):
+def test_leader_that_rejects_commands_after_a_failed_transfer_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(Transfers, "_clear", lambda transfers: setattr(transfers, "_deadline", inf))
     cluster.leader()
 
@@ -128,58 +129,58 @@ def test_a_leader_that_refuses_commands_for_good(cluster, monkeypatch):
         cluster.check()
 
 
-def end_at_work(cluster, *, half_applied):
-    """Let the leader end with commands in its queue, or in the middle of applying some."""
+def shut_down_under_load(cluster, *, half_applied):
+    """Shut the leader down while commands are queued or, if ``half_applied``, partly applied."""
     cluster.leader()
     draw = cluster.scheduler.random("end at work")
     draw.random = lambda: 0.0 if half_applied else 0.9
     cluster.scheduler.random = lambda name: draw
-    Drill(cluster, cluster.judge.broken).check_end_at_work()
+    Drill(cluster, cluster.checker.broken).check_end_at_work()
 
 
 @pytest.mark.parametrize("half_applied", [False, True])
-def test_a_server_that_ends_at_work_answers_all(cluster, half_applied):
-    end_at_work(cluster, half_applied=half_applied)
+def test_shutdown_under_load_resolves_every_future(cluster, half_applied):
+    shut_down_under_load(cluster, half_applied=half_applied)
 
     assert not cluster.current_leader()
 
 
-def test_commands_in_the_queue_that_nobody_answers_at_the_end(cluster, monkeypatch):
+def test_queued_commands_left_unresolved_at_shutdown_are_detected(cluster, monkeypatch):
     close = ProposalQueue.close
     monkeypatch.setattr(ProposalQueue, "close", lambda queue, error: close(queue, error)[:0])
 
     with pytest.raises(Violation, match=r"I12: the shutdown of n\d left 6 pending futures"):
-        end_at_work(cluster, half_applied=False)
+        shut_down_under_load(cluster, half_applied=False)
 
 
 @replaces_a_part
-def test_a_batch_at_hand_that_nobody_answers_at_the_end(cluster, monkeypatch):
+def test_current_batch_left_unresolved_at_shutdown_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(FsmRunner, "_dispose", lambda runner, event: None)
 
     with pytest.raises(Violation, match=r"I12: the shutdown of n\d left \d pending futures"):
-        end_at_work(cluster, half_applied=True)
+        shut_down_under_load(cluster, half_applied=True)
 
 
 @replaces_a_part
-def test_a_snapshot_that_is_done_as_the_server_ends_and_that_nobody_tells(cluster, monkeypatch):
+def test_snapshot_future_left_unresolved_at_shutdown_is_detected(cluster, monkeypatch):
     dispose = node._dispose
     monkeypatch.setattr(
         node, "_dispose", lambda event, *others: isinstance(event, SnapshotTaken) or dispose(event, *others)
     )
-    cluster.apply(encode_command("x", ("put", "1")))  # or there would be nothing to take one of
+    cluster.apply(encode_command("x", ("put", "1")))  # Otherwise there would be nothing to snapshot.
 
     with pytest.raises(Violation, match=r"I12: n\d has shut down, but a snapshot request is still pending"):
-        end_at_work(cluster, half_applied=False)
+        shut_down_under_load(cluster, half_applied=False)
 
 
-def test_committed_commands_that_are_said_to_be_not_applied(cluster, monkeypatch):
+def test_committed_commands_reported_as_not_applied_are_detected(cluster, monkeypatch):
     monkeypatch.setattr(fsm_runner, "RaftShutdownError", lambda **unused: RaftShutdownError())
 
     with pytest.raises(Violation, match=r"I11: .* was reported as not applied but is committed as entry \d+"):
-        end_at_work(cluster, half_applied=True)
+        shut_down_under_load(cluster, half_applied=True)
 
 
-def test_a_removed_server_that_is_never_brought_up_to_date_again(monkeypatch):
+def test_readded_server_that_never_catches_up_is_detected(monkeypatch):
     monkeypatch.setattr(Peers, "begin_catching_up", lambda peers, server: None)
 
     with (
@@ -189,23 +190,23 @@ def test_a_removed_server_that_is_never_brought_up_to_date_again(monkeypatch):
         cluster.check()
 
 
-@pytest.mark.parametrize("seed", [0, 2, 3])  # in these the removed server gets an empty disk
+@pytest.mark.parametrize("seed", [0, 2, 3])  # With these seeds, the removed server gets an empty disk.
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_nobody_is_removed_while_the_leader_may_yet_meet_a_damaged_record(seed, is_damaged):
+def test_readmission_check_is_skipped_if_the_leader_has_a_corrupt_record(seed, is_damaged):
     with SimCluster(3, seed, limits=Limits(recent_entries=1, chunk_entries=0)) as cluster:
         for number in range(5):
             cluster.apply(encode_command("x", ("put", str(number))))
         cluster.run(0.5)
         leader = cluster.leader()
         if is_damaged:
-            leader.disk.flip_bit(4)  # only who begins anew needs it
-            cluster.judge.damaged(leader.id)
+            leader.disk.flip_bit(4)  # Only a server that starts from scratch needs this entry.
+            cluster.checker.damaged(leader.id)
 
-        Exercises(cluster, cluster.judge.broken).check_readmission(leader)
+        Exercises(cluster, cluster.checker.broken).check_readmission(leader)
 
         EndChecks(cluster).check_equal_states(10.0)
-        assert len(cluster.judge.members.voters) == 3
-        assert ("removed server renewed" in cluster.judge.coverage) is not is_damaged
+        assert len(cluster.checker.members.voters) == 3
+        assert ("removed server renewed" in cluster.checker.coverage) is not is_damaged
 
 
 @pytest.mark.parametrize(
@@ -220,7 +221,7 @@ def test_nobody_is_removed_while_the_leader_may_yet_meet_a_damaged_record(seed, 
         (SnapshotInTheMiddle, "takes a snapshot in the middle"),
     ],
 )
-def test_a_trap_finds_its_moment(kind, moment, monkeypatch):
+def test_targeted_fault_reaches_its_trigger(kind, moment, monkeypatch):
     noted = []
     monkeypatch.setattr(Plot, "note", lambda plot, *what: noted.append(what[0]))
     with SimCluster(5, 3, faults=[kind(0.5, 2.0)]) as cluster:
@@ -233,7 +234,7 @@ def test_a_trap_finds_its_moment(kind, moment, monkeypatch):
 @pytest.mark.parametrize(
     "kind", (*TRAPS, *ELECTION_TRAPS, *MEMBER_TRAPS, *SNAPSHOT_TRAPS), ids=lambda kind: kind.name
 )
-def test_a_trap_leaves_a_cluster_that_works(kind):
+def test_cluster_recovers_from_a_targeted_fault(kind):
     with SimCluster(5, 3, faults=[kind(0.5, 2.0)]) as cluster:
         cluster.client(rate=20.0)
         cluster.client(rate=1.0, burst=50)
@@ -244,7 +245,7 @@ def test_a_trap_leaves_a_cluster_that_works(kind):
         assert cluster.strikes
 
 
-def test_readers_in_a_crowd_who_get_an_old_answer(cluster, monkeypatch):
+def test_stale_read_index_under_load_is_detected(cluster, monkeypatch):
     leader, ask_leader = cluster.leader(), Reader._ask_leader
     cluster.run(0.5)
     monkeypatch.setattr(Reader, "_ask_leader", lambda reader: ask_leader(reader) - 1)
@@ -252,24 +253,24 @@ def test_readers_in_a_crowd_who_get_an_old_answer(cluster, monkeypatch):
     with pytest.raises(
         Violation, match=r"I13: n\d returned read index \d+, but entry \d+ was committed before"
     ):
-        Crowds(cluster, cluster.judge.broken).check_crowd(leader)
+        Crowds(cluster, cluster.checker.broken).check_crowd(leader)
 
 
-@pytest.mark.parametrize("seed", range(1, 5))  # it draws what is asked
-def test_nobody_is_asked_for_reads_who_lags_behind_for_long(seed):
-    """How long a member may lag is judged elsewhere: its connection may be dead, and nobody has noticed."""
+@pytest.mark.parametrize("seed", range(1, 5))  # The check draws its requests at random.
+def test_load_check_sends_no_reads_to_a_lagging_member(seed):
+    """Another checker limits how long a member may lag. Its connection may have failed undetected."""
     with SimCluster(3, seed) as cluster:
         leader = cluster.leader()
         first = next(server for server in cluster.servers.values() if server is not leader)
         cluster.partition([first])
         cluster.apply(encode_command("k", ("get",)))
 
-        Crowds(cluster, cluster.judge.broken).check_crowd(leader)
+        Crowds(cluster, cluster.checker.broken).check_crowd(leader)
 
         assert first.raft.applied_index < leader.raft.applied_index
 
 
-def test_a_leader_that_begins_anew_with_every_question(cluster, monkeypatch):
+def test_read_round_restarted_by_every_request_is_detected(cluster, monkeypatch):
     leader, ask = cluster.leader(), ReadRounds._ask
     cluster.run(0.5)
 
@@ -282,20 +283,20 @@ def test_a_leader_that_begins_anew_with_every_question(cluster, monkeypatch):
     others = [server for server in cluster.servers.values() if server is not leader]
 
     with pytest.raises(Violation, match=r"latency: n\d completed none of its first verify_leader"):
-        Crowds(cluster, cluster.judge.broken)._check_steady_questions(leader, others)
+        Crowds(cluster, cluster.checker.broken)._check_steady_questions(leader, others)
 
 
-def test_a_question_that_is_cut_to_the_least_patient_reader(cluster, monkeypatch):
+def test_read_request_limited_to_the_shortest_timeout_is_detected(cluster, monkeypatch):
     leader = cluster.leader()
     cluster.run(0.5)
     monkeypatch.setattr(read_index, "max", min, raising=False)
     others = [server for server in cluster.servers.values() if server is not leader]
 
     with pytest.raises(Violation, match=r"latency: n\d did not complete its first read within"):
-        Crowds(cluster, cluster.judge.broken)._check_steady_questions(leader, others)
+        Crowds(cluster, cluster.checker.broken)._check_steady_questions(leader, others)
 
 
-def test_a_second_asker_for_a_snapshot_who_is_forgotten(cluster, monkeypatch):
+def test_forgotten_second_snapshot_request_is_detected(cluster, monkeypatch):
     leader, ask = cluster.leader(), Snapshotter.ask
     cluster.run(0.5)
     asked = []
@@ -306,10 +307,10 @@ def test_a_second_asker_for_a_snapshot_who_is_forgotten(cluster, monkeypatch):
     )
 
     with pytest.raises(Violation, match=r"I11: 2 of 3 snapshot requests on n\d did not complete"):
-        Crowds(cluster, cluster.judge.broken).check_snapshots(leader)
+        Crowds(cluster, cluster.checker.broken).check_snapshots(leader)
 
 
-def test_room_for_questions_of_programs_that_is_never_given_back(cluster, monkeypatch):
+def test_leaked_application_rpc_capacity_is_detected(cluster, monkeypatch):
     leader = cluster.leader()
     cluster.run(0.5)
     monkeypatch.setattr(Questions, "_forget_asked", lambda questions: None)
@@ -317,19 +318,19 @@ def test_room_for_questions_of_programs_that_is_never_given_back(cluster, monkey
     with pytest.raises(
         Violation, match=r"I11: application RPC 0 of 32 from n\d to n\d returned NotDeliveredError"
     ):
-        Crowds(cluster, cluster.judge.broken).check_programs(leader)
+        Crowds(cluster, cluster.checker.broken).check_programs(leader)
 
 
-def test_a_leader_that_wakes_up_and_forgets_who_has_asked(cluster, monkeypatch):
+def test_resumed_leader_that_forgets_pending_reads_is_detected(cluster, monkeypatch):
     cluster.leader()
     cluster.run(0.5)
     monkeypatch.setattr(ReadRounds, "end", lambda rounds, make_error: None)
 
     with pytest.raises(Violation, match=r"I11: \d calls on n\d did not complete after it resumed"):
-        Crowds(cluster, cluster.judge.broken).check_waking()
+        Crowds(cluster, cluster.checker.broken).check_waking()
 
 
-def test_a_candidate_that_is_elected_without_a_need(monkeypatch):
+def test_needless_election_is_detected(monkeypatch):
     with SimCluster(3, 2) as cluster:
         leader = cluster.leader()
         cluster.run(0.5)
@@ -338,12 +339,12 @@ def test_a_candidate_that_is_elected_without_a_need(monkeypatch):
         with pytest.raises(
             Violation, match=r"office: the term changed .* after n\d campaigned while n\d was healthy"
         ):
-            Exercises(cluster, cluster.judge.broken).check_needless_candidate(leader)
+            Exercises(cluster, cluster.checker.broken).check_needless_candidate(leader)
 
 
-def test_a_leader_that_needs_also_those_who_are_lost(cluster, monkeypatch):
+def test_leader_that_requires_contact_with_every_voter_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(timing, "majority_contact", min)
     cluster.crash(next(server for server in cluster.servers.values() if server is not cluster.leader()))
 
     with pytest.raises(Violation, match="office: now, 4 consecutive leaders lost leadership"):
-        Survival(cluster, cluster.judge.broken)._check_keeps_leader("now")
+        Survival(cluster, cluster.checker.broken)._check_keeps_leader("now")

@@ -1,4 +1,4 @@
-"""While all is well nobody takes the leader's office without a need, and whoever is to have it gets it."""
+"""Tests for the leadership checks: a healthy leader is not deposed, and leadership transfers succeed."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ def cluster():
 
 @pytest.fixture
 def offices(cluster):
-    return Offices(cluster, cluster.judge.broken)
+    return Offices(cluster, cluster.checker.broken)
 
 
-def test_a_cluster_that_is_well_passes_them_all(cluster, offices):
+def test_healthy_cluster_passes_all_leadership_checks(cluster, offices):
     leader = cluster.leader()
 
     offices._check_nobody_stands()
@@ -39,39 +39,39 @@ def test_a_cluster_that_is_well_passes_them_all(cluster, offices):
     offices._check_removed_meanwhile(random.Random(1))
 
     assert cluster.current_leader() is not leader
-    assert len(cluster.judge.members.voters) == 2
+    assert len(cluster.checker.members.voters) == 2
 
 
-def test_followers_that_forget_whom_they_hear(cluster, offices, monkeypatch):
+def test_followers_that_ignore_heartbeats_are_detected(cluster, offices, monkeypatch):
     monkeypatch.setattr(Follower, "_election_at", lambda follower: follower._since + follower._patience)
 
     with pytest.raises(Violation, match="office: the cluster is idle, but a server campaigned in each of 4"):
         offices._check_nobody_stands()
 
 
-def test_servers_that_never_heard_of_their_removal_may_stand():
+def test_servers_unaware_of_their_removal_may_campaign():
     with SimCluster(7, 5, config=QUICK) as cluster:
         leader = cluster.leader()
         removed = [server for server in cluster.servers.values() if server is not leader][:3]
         cluster.partition(removed)
         for server in removed:
             leader.raft.remove_server(server.id).result(5)
-        before = cluster.judge.coverage.get("candidate became follower", 0)
+        before = cluster.checker.coverage.get("candidate became follower", 0)
 
         for _ in range(6):
-            Offices(cluster, cluster.judge.broken)._check_nobody_stands()
+            Offices(cluster, cluster.checker.broken)._check_nobody_stands()
 
-        assert cluster.judge.coverage["candidate became follower"] > before + 4
+        assert cluster.checker.coverage["candidate became follower"] > before + 4
 
 
-def test_voters_who_listen_to_one_that_hears_nobody(cluster, offices, monkeypatch):
+def test_voters_disrupted_by_a_one_way_partitioned_candidate_are_detected(cluster, offices, monkeypatch):
     monkeypatch.setattr(rpc_handlers, "may_be_heard", lambda members, leader, candidate, is_transfer: True)
 
     with pytest.raises(Violation, match=r"office: n\d cannot receive messages, but n\d adopted its term \d"):
         offices._check_deaf(random.Random(1))
 
 
-def test_a_leader_that_gives_way_to_who_was_removed(cluster, offices, monkeypatch):
+def test_leader_deposed_by_a_removed_server_is_detected(cluster, offices, monkeypatch):
     monkeypatch.setattr(Peers, "is_leaving", lambda peers, session: False)
 
     with pytest.raises(
@@ -80,7 +80,7 @@ def test_a_leader_that_gives_way_to_who_was_removed(cluster, offices, monkeypatc
         offices._check_removed_meanwhile(random.Random(1))
 
 
-def test_a_leader_that_tells_nobody_to_stand(cluster, offices, monkeypatch):
+def test_transfer_that_never_sends_timeout_now_is_detected(cluster, offices, monkeypatch):
     monkeypatch.setattr(Transfers, "_tell", lambda transfers, target: None)
 
     with pytest.raises(Violation, match="transfer: 4 leadership transfers failed on a healthy cluster"):

@@ -1,4 +1,4 @@
-"""The checker against histories whose verdict is known."""
+"""Tests for the linearizability checker, using histories with a known result."""
 
 from __future__ import annotations
 
@@ -16,34 +16,40 @@ def op(input, output, call, returned=float("inf"), key="x", client="c"):
 
 
 LINEARIZABLE = {
-    "nothing happened": [],
-    "one after the other": [op(("put", "1"), None, 0, 1), op(("get",), "1", 2, 3)],
-    "a read beside a write may see the old value": [op(("put", "1"), None, 0, 3), op(("get",), None, 1, 2)],
-    "a read beside a write may see the new value": [op(("put", "1"), None, 0, 3), op(("get",), "1", 1, 2)],
-    "a write without an answer may happen late": [
+    "empty history": [],
+    "sequential operations": [op(("put", "1"), None, 0, 1), op(("get",), "1", 2, 3)],
+    "a read concurrent with a write may see the old value": [
+        op(("put", "1"), None, 0, 3),
+        op(("get",), None, 1, 2),
+    ],
+    "a read concurrent with a write may see the new value": [
+        op(("put", "1"), None, 0, 3),
+        op(("get",), "1", 1, 2),
+    ],
+    "a write without a response may happen late": [
         op(("put", "1"), None, 0),
         op(("get",), None, 1, 2),
         op(("get",), "1", 3, 4),
     ],
-    "a write without an answer may never happen": [op(("put", "1"), None, 0), op(("get",), None, 1, 2)],
-    "keys are apart": [op(("put", "1"), None, 0, 1, key="x"), op(("get",), None, 2, 3, key="y")],
+    "a write without a response may never happen": [op(("put", "1"), None, 0), op(("get",), None, 1, 2)],
+    "keys are independent": [op(("put", "1"), None, 0, 1, key="x"), op(("get",), None, 2, 3, key="y")],
 }
 
 NOT_LINEARIZABLE = {
     "a stale read": [op(("put", "1"), None, 0, 1), op(("get",), None, 2, 3)],
-    "a value from nowhere": [op(("get",), "7", 0, 1)],
+    "a value that was never written": [op(("get",), "7", 0, 1)],
     "the new value, then the old one": [
         op(("put", "1"), None, 0, 9),
         op(("get",), "1", 1, 2),
         op(("get",), None, 3, 4),
     ],
     "a write that happened twice": [op(("append", "a"), "a", 0, 1), op(("get",), "aa", 2, 3)],
-    "a lost write without an answer that was seen": [
+    "a lost write without a response that was seen": [
         op(("put", "1"), None, 0),
         op(("get",), "1", 1, 2),
         op(("get",), None, 3, 4),
     ],
-    "two that both compared successfully": [
+    "two conflicting compare-and-sets that both succeeded": [
         op(("put", "0"), None, 0, 1),
         op(("cas", "0", "a"), True, 2, 3),
         op(("cas", "0", "b"), True, 2, 3),
@@ -52,12 +58,12 @@ NOT_LINEARIZABLE = {
 
 
 @pytest.mark.parametrize("history", LINEARIZABLE.values(), ids=LINEARIZABLE)
-def test_it_accepts(history):
+def test_linearizable_history_is_accepted(history):
     assert check_linearizable(history, KvModel()) is None
 
 
 @pytest.mark.parametrize("history", NOT_LINEARIZABLE.values(), ids=NOT_LINEARIZABLE)
-def test_it_rejects(history):
+def test_non_linearizable_history_is_rejected(history):
     found = check_linearizable(history, KvModel())
 
     assert found is not None
@@ -66,7 +72,7 @@ def test_it_rejects(history):
 
 
 def simulated(rng, count, unknown):
-    """A history of one real copy: each operation takes effect at an instant between its ends."""
+    """Return the history of a single copy, where each operation takes effect between its call and return."""
     model, state, history, instant = KvModel(), model_state(), [], 0.0
     for number in range(count):
         instant += rng.random()
@@ -86,7 +92,7 @@ def model_state():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_accepts_what_one_copy_did_and_rejects_it_with_one_answer_changed(seed):
+def test_single_copy_history_is_accepted_until_one_result_is_changed(seed):
     rng = random.Random(seed)
     history = simulated(rng, 60, unknown=0.05)
     assert check_linearizable(history, KvModel()) is None
@@ -98,7 +104,7 @@ def test_it_accepts_what_one_copy_did_and_rejects_it_with_one_answer_changed(see
     assert check_linearizable(history, KvModel()) is not None
 
 
-def test_a_search_that_takes_too_long_says_so():
+def test_search_over_budget_raises_undecided():
     history = [op(("put", str(n)), None, 0) for n in range(30)] + [op(("get",), "wrong", 0, 9)]
 
     with pytest.raises(Undecided, match="31 operations"):
@@ -106,7 +112,7 @@ def test_a_search_that_takes_too_long_says_so():
 
 
 @pytest.mark.parametrize("wrong", [False, True])
-def test_of_a_history_that_cannot_be_decided_the_beginning_is(wrong):
+def test_prefix_of_an_undecidable_history_is_still_checked(wrong):
     early = [op(("put", "1"), None, 0, 1, client="a"), op(("get",), "2" if wrong else "1", 2, 3, client="a")]
     hopeless = [op(("put", f"u{n}"), None, 10 + n, client=f"c{n}") for n in range(40)]
     late = [op(("get",), "nobody's", 60 + n, 61 + n, client="z") for n in range(3)]

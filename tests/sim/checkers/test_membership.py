@@ -1,4 +1,4 @@
-"""The judges of members, transfers and reads report bugs that are planted."""
+"""Tests that the checkers detect injected bugs in membership changes, leadership transfers and reads."""
 
 from __future__ import annotations
 
@@ -33,24 +33,24 @@ def cluster():
 
 
 def on(server, kind, cluster, question, target=None):
-    """Let ``question`` be asked in the cluster's time."""
+    """Send the request from a simulated thread."""
     cluster.scheduler.spawn("asker", lambda: ask(cluster, server, kind, question, 3.0, target))
 
 
 def replace_leader(cluster):
-    """(the old one, which is cut off, the new one)."""
+    """Partition the leader away, wait for an election, and return the old and the new leader."""
     old = cluster.leader()
     cluster.partition([old])
     cluster.run_until(lambda: cluster.current_leader() not in (None, old))
     return old, cluster.leader()
 
 
-def condemned(cluster, promise, text, seconds=3.0):
-    with pytest.raises(Violation, match=f"^{promise}: .*{text}"):
+def assert_violation(cluster, invariant, text, seconds=3.0):
+    with pytest.raises(Violation, match=f"^{invariant}: .*{text}"):
         cluster.run(seconds)
 
 
-def trust_itself(rounds):
+def skip_quorum_confirmation(rounds):
     asked, rounds._asked = rounds._asked, []
     for one in asked:
         one.answer(one.commit)
@@ -63,19 +63,20 @@ def trust_itself(rounds):
         (Kind.VERIFY, lambda raft: raft.verify_leader(), "no majority of .* was still in that term"),
     ],
 )
-def test_a_leader_that_asks_nobody_whether_it_leads(cluster, monkeypatch, kind, question, text):
-    monkeypatch.setattr(ReadRounds, "look", trust_itself)
+def test_leader_that_skips_quorum_confirmation_is_detected(cluster, monkeypatch, kind, question, text):
+    monkeypatch.setattr(ReadRounds, "look", skip_quorum_confirmation)
     monkeypatch.setattr(Lease, "has_ended", lambda lease: False)
-    monkeypatch.setattr(Timekeeper, "tick", lambda timekeeper: None)  # the lease has a judge of its own
+    # Disable the CheckQuorum checker, which would report first.
+    monkeypatch.setattr(Timekeeper, "tick", lambda timekeeper: None)
     old, _ = replace_leader(cluster)
     cluster.apply(PUT)
 
     on(old, kind, cluster, question)
 
-    condemned(cluster, "I13", text)
+    assert_violation(cluster, "I13", text)
 
 
-def test_a_read_that_does_not_wait_for_the_state_machine(cluster, monkeypatch):
+def test_read_that_does_not_wait_for_the_fsm_is_detected(cluster, monkeypatch):
     def at_once(runner, index, futures):
         for future in futures:
             (future[0] if isinstance(future, tuple) else future).try_set_result(index)
@@ -88,10 +89,10 @@ def test_a_read_that_does_not_wait_for_the_state_machine(cluster, monkeypatch):
 
     on(slow, Kind.READ, cluster, lambda raft: raft.read_index(3))
 
-    condemned(cluster, "I13", "its FSM has not applied")
+    assert_violation(cluster, "I13", "its FSM has not applied")
 
 
-def test_a_transfer_that_succeeds_when_the_target_was_told(cluster, monkeypatch):
+def test_transfer_that_succeeds_before_the_target_leads_is_detected(cluster, monkeypatch):
     def tell(transfers, target):
         transfers._node.notifier.resolve(transfers._future)
 
@@ -101,10 +102,10 @@ def test_a_transfer_that_succeeds_when_the_target_was_told(cluster, monkeypatch)
 
     on(leader, Kind.TRANSFER, cluster, lambda raft: raft.leadership_transfer(target), target)
 
-    condemned(cluster, "transfer", f"successful leadership transfer to {target}")
+    assert_violation(cluster, "transfer", f"successful leadership transfer to {target}")
 
 
-def test_two_changes_under_way(cluster, monkeypatch):
+def test_two_concurrent_membership_changes_are_detected(cluster, monkeypatch):
     monkeypatch.setattr(Leader, "can_change", lambda leader: True)
     leader = cluster.leader()
     cluster.partition([leader])
@@ -112,20 +113,20 @@ def test_two_changes_under_way(cluster, monkeypatch):
     for other in [server for server in cluster.servers.values() if server is not leader]:
         leader.raft.demote_voter(other.id, force=True)
 
-    condemned(cluster, "I10", "before configuration 4 was committed")
+    assert_violation(cluster, "I10", "before configuration 4 was committed")
 
 
-def test_a_change_before_an_entry_of_the_term_is_committed(cluster, monkeypatch):
+def test_membership_change_before_the_terms_first_commit_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(Leader, "can_change", lambda leader: True)
     monkeypatch.setattr(Committing, "advance", lambda commits: None)
     _, new = replace_leader(cluster)
 
     new.raft.add_nonvoter("n9", "n9:1")
 
-    condemned(cluster, "I10", "before committing an entry of its term")
+    assert_violation(cluster, "I10", "before committing an entry of its term")
 
 
-def test_a_change_of_two_voters_at_once(cluster, monkeypatch):
+def test_change_of_two_voters_at_once_is_detected(cluster, monkeypatch):
     def twice(current, index, change):
         return Configuration((*current.servers, Server("n8", "n8:1"), Server("n9", "n9:1")))
 
@@ -133,10 +134,10 @@ def test_a_change_of_two_voters_at_once(cluster, monkeypatch):
 
     cluster.leader().raft.add_nonvoter("n8", "n8:1")
 
-    condemned(cluster, "I10", "changes several voters at once: n8, n9")
+    assert_violation(cluster, "I10", "changes several voters at once: n8, n9")
 
 
-def test_a_configuration_that_is_not_rolled_back(cluster, monkeypatch):
+def test_configuration_that_is_not_rolled_back_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(Configurations, "with_truncation", lambda configurations, first: configurations)
     old = cluster.leader()
     cluster.partition([old])
@@ -148,46 +149,46 @@ def test_a_configuration_that_is_not_rolled_back(cluster, monkeypatch):
 
     cluster.heal()
 
-    condemned(cluster, "I10", "is using configuration .* but the latest configuration in its log is")
+    assert_violation(cluster, "I10", "is using configuration .* but the latest configuration in its log is")
 
 
-def test_a_candidate_that_goes_by_another_configuration_than_its_log(cluster):
+def test_candidate_whose_configuration_differs_from_its_log_is_detected(cluster):
     leader = cluster.leader()
 
-    cluster.judge.member_watch.stands(leader.id, cluster.judge.seen(leader.id), Configuration())
+    cluster.checker.member_watch.stands(leader.id, cluster.checker.seen(leader.id), Configuration())
 
-    condemned(cluster, "I10", "is using .* but the latest configuration in its log is")
+    assert_violation(cluster, "I10", "is using .* but the latest configuration in its log is")
 
 
-def test_a_leader_that_stays_in_office_without_a_vote(cluster, monkeypatch):
+def test_removed_leader_that_does_not_step_down_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(Leader, "configuration_committed", lambda leader: None)
     leader = cluster.leader()
 
     leader.raft.remove_server(leader.id)
 
-    condemned(cluster, "lease", "after committing its own demotion or removal")
+    assert_violation(cluster, "lease", "after committing its own demotion or removal")
 
 
-def test_a_member_without_a_vote_that_leads(cluster):
+def test_non_voter_that_becomes_leader_is_detected(cluster):
     leader = cluster.leader()
     server = next(server for server in cluster.servers.values() if server is not leader)
     leader.raft.demote_voter(server.id).result(5)
     cluster.run(1)
 
-    cluster.judge.offices.elected(server, cluster.judge.seen(server.id), 99)
+    cluster.checker.offices.elected(server, cluster.checker.seen(server.id), 99)
 
-    condemned(cluster, "I1", "not a voter in its own configuration", 0.001)
+    assert_violation(cluster, "I1", "not a voter in its own configuration", 0.001)
 
 
 @pytest.mark.parametrize("is_broken", [False, True], ids=["as it is", "a leader that asks nobody"])
-def test_askers_at_a_thaw_meet_leaders_that_lead_no_more(monkeypatch, is_broken):
+def test_requests_at_resume_reach_deposed_leaders(monkeypatch, is_broken):
     if is_broken:
-        monkeypatch.setattr(ReadRounds, "look", trust_itself)
+        monkeypatch.setattr(ReadRounds, "look", skip_quorum_confirmation)
     with SimCluster(3, 1, config=QUICK, faults=[AskAtThaw(0.5, 3.0)]) as cluster:
         cluster.client(rate=20)
         if is_broken:
-            condemned(cluster, "I13", "", 6)
+            assert_violation(cluster, "I13", "", 6)
         else:
             cluster.run(6)
             cluster.check()
-            assert cluster.judge.coverage["leadership not confirmed"] > 3
+            assert cluster.checker.coverage["leadership not confirmed"] > 3

@@ -1,4 +1,4 @@
-"""The states of servers are compared however the state machine gives its snapshot."""
+"""Tests that the servers' states are compared regardless of how the state machine produces snapshots."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Drifts(Streams):
 
 
 @pytest.mark.parametrize("fsm", [Streams, Drifts])
-def test_states_that_are_written_later_are_compared(fsm):
+def test_states_from_streamed_snapshots_are_compared(fsm):
     Streams.made.clear()
     with SimCluster(servers=3, seed=7, fsm=fsm) as cluster:
         cluster.apply(encode_command("y", ("put", "1")))
@@ -62,8 +62,8 @@ def test_states_that_are_written_later_are_compared(fsm):
             assert all(state.released for state in captured)
 
 
-def live_through(fsm, seeds=range(1)):
-    """Servers that take snapshots all the time, and begin again from them."""
+def run_with_restarts(fsm, seeds=range(1)):
+    """Run clusters whose servers take frequent snapshots and restart from them."""
     often = Config(snapshot_threshold=10, snapshot_interval=0.2, trailing_logs=5)
     for seed in seeds:
         with SimCluster(servers=3, seed=seed, fsm=fsm, config=often) as cluster:
@@ -79,7 +79,7 @@ def live_through(fsm, seeds=range(1)):
 
 
 class Numbering(FSM):
-    """Answers with the number of the command."""
+    """A state machine that returns the sequence number of each command."""
 
     def __init__(self):
         self.last, self.commands = b"", 0
@@ -102,7 +102,7 @@ class Forgetful(Numbering):
 
 
 class Live(FSMSnapshot):
-    """Writes the state as it is by then, and not as it was when it was captured."""
+    """A snapshot that persists the live state instead of the state at the time of capture."""
 
     def __init__(self, fsm):
         self.fsm = fsm
@@ -116,22 +116,22 @@ class Aliased(Numbering):
         return Live(self)
 
 
-def test_a_snapshot_that_forgets_what_only_answers_show():
-    live_through(Numbering)
+def test_snapshot_that_omits_state_visible_only_in_results_is_detected():
+    run_with_restarts(Numbering)
     with pytest.raises(
         Violation,
         match=r"I5: n\d and n\d returned different results for entry \d+: .* Check that the snapshot",
     ):
-        live_through(Forgetful)
+        run_with_restarts(Forgetful)
 
 
-def test_a_snapshot_that_refers_to_the_live_state():
+def test_snapshot_that_refers_to_live_state_is_detected():
     with pytest.raises(Violation, match="I5"):
-        live_through(Aliased, seeds=range(3))
+        run_with_restarts(Aliased, seeds=range(3))
 
 
-class Picky(Numbering):
-    """Refuses every third command, which is an answer like any other."""
+class Rejecting(Numbering):
+    """A state machine that rejects every third command. The error counts as an ordinary result."""
 
     def apply(self, log):
         if super().apply(log) % 3 == 0:
@@ -139,8 +139,8 @@ class Picky(Numbering):
         return self.commands
 
 
-class ForgetfulAndPicky(Picky, Forgetful):
-    """Its answers are errors only."""
+class ForgetfulAndRejecting(Rejecting, Forgetful):
+    """A state machine whose results are all errors."""
 
     def apply(self, log):
         with suppress(ValueError):
@@ -148,16 +148,16 @@ class ForgetfulAndPicky(Picky, Forgetful):
         raise ValueError(f"no {self.commands}")
 
 
-def test_a_command_that_is_refused_is_one_that_was_applied():
-    live_through(Picky)
+def test_command_rejected_by_the_fsm_counts_as_applied():
+    run_with_restarts(Rejecting)
     with pytest.raises(
         Violation, match=r"I5: n\d and n\d returned different results for entry \d+: ValueError"
     ):
-        live_through(ForgetfulAndPicky)
+        run_with_restarts(ForgetfulAndRejecting)
 
 
 class FullOnce(BatchingFSM, Numbering):
-    """Stops the first server that gets the command ``b"big"``: the disk is full there."""
+    """A state machine that fails with a full disk on the first server that applies ``b"big"``."""
 
     full = []  # noqa: RUF012
 
@@ -171,7 +171,7 @@ class FullOnce(BatchingFSM, Numbering):
         return Numbering.apply(self, log)
 
 
-def test_an_error_that_stops_one_server_is_no_answer():
+def test_fatal_error_on_one_server_is_not_compared_as_a_result():
     FullOnce.full.clear()
     with SimCluster(servers=3, seed=1, fsm=FullOnce) as cluster:
         cluster.apply(b"a")

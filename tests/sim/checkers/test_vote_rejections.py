@@ -1,4 +1,4 @@
-"""When nobody leads, the verdict says who refused whom, and gives no reason that is not true."""
+"""Tests that a report of a leaderless cluster lists the vote rejections with accurate reasons."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def cluster():
 
 
 def reason(cluster, voter, kind, ballot, candidate, ahead):
-    """Why ``voter`` is said to refuse a candidate whose log is ``ahead`` entries longer."""
-    seen = cluster.judge.known.seen(voter.id)
+    """Return the reported reason why ``voter`` rejects a candidate whose log is ``ahead`` entries longer."""
+    seen = cluster.checker.known.seen(voter.id)
     last, durable = seen.logs[-1], seen.ballot
     header = RpcHeader(id=candidate)
     request = kind[0](header, term=TERM, last_log_index=last.index + ahead, last_log_term=last.term)
@@ -70,25 +70,25 @@ def reason(cluster, voter, kind, ballot, candidate, ahead):
         (VOTE, Ballot(TERM, newborn=Newborn(1, 9, LogPosition(1, 1))), "n1", 0, NO_REASON),
     ],
 )
-def test_the_reason_is_one_that_counts(cluster, kind, ballot, candidate, ahead, expected):
+def test_reported_rejection_reason_is_the_one_that_applies(cluster, kind, ballot, candidate, ahead, expected):
     follower = next(server for server in cluster.servers.values() if server is not cluster.leader())
 
     assert re.fullmatch(expected, reason(cluster, follower, kind, ballot, candidate, ahead))
 
 
-def test_a_leader_refuses_because_it_leads(cluster):
+def test_leader_rejects_a_pre_vote_because_it_is_the_leader(cluster):
     assert reason(cluster, cluster.leader(), PRE_VOTE, Ballot(TERM - 1), "n1", 0) == "it is the leader"
 
 
 @replaces_a_part
-def test_who_refuses_for_no_reason_is_not_said_to_hear_a_leader_that_is_long_dead(cluster, monkeypatch):
+def test_unexplained_rejection_is_not_attributed_to_a_dead_leader(cluster, monkeypatch):
     leader = cluster.leader()
     monkeypatch.setattr(rpc_handlers, "would_vote", lambda *_: False)
     cluster.crash(leader, power_loss=True)
     crashed_at = cluster.now
 
     with pytest.raises(Violation, match="I14") as caught:
-        Survival(cluster, cluster.judge.broken)._check_goes_on("while they stand")
+        Survival(cluster, cluster.checker.broken)._check_goes_on("while they stand")
 
     told = re.findall(
         rf"(n\d) to (n\d) at ([\d.]+): .* rejected: no reason found .* leader {leader.id} ([\d.]+) s earlier",

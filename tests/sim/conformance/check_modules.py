@@ -1,4 +1,4 @@
-"""The modules that ``check_transport`` is made of, so that a test can change something in all of them."""
+"""The modules that implement ``check_transport``, so that a test can patch a name in all of them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MODULES = (
 
 
 def set_in_all(monkeypatch, name, value):
-    """Replace ``name`` wherever it is known."""
+    """Set ``name`` to ``value`` in every module that has it."""
     holders = [module for module in MODULES if hasattr(module, name)]
     assert holders, name
     for module in holders:

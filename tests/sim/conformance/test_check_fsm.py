@@ -1,4 +1,4 @@
-"""check_fsm() finds what is wrong with a state machine, and says what and why."""
+"""Tests that check_fsm() detects broken state machines and explains each failure."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from pyraft.testing import KvFsm, check_fsm
 from pyraft.testing.conformance.common import describe
 from pyraft.testing.sim_kv import encode_command
 
-# By its full name: the package exports the function under the same one.
+# Import the module by its full name, because the package exports a function of the same name.
 checks = importlib.import_module("pyraft.testing.check_fsm")
 
 COMMANDS = [b"%d key%d" % (number * 37 % 101, number % 5) for number in range(30)] + [
@@ -35,7 +35,7 @@ COMMANDS = [b"%d key%d" % (number * 37 % 101, number % 5) for number in range(30
 
 
 class Sums(FSM):
-    """A sum for each key, and how many commands there were: nothing wrong with it."""
+    """A correct state machine that keeps a sum per key and a count of commands."""
 
     def __init__(self):
         self.sums = {}
@@ -73,7 +73,7 @@ class Copy(FSMSnapshot):
 
 
 class Streams(Sums):
-    """Persists later, line by line: nothing wrong with it."""
+    """A correct state machine whose snapshot is persisted later, line by line."""
 
     def state(self):
         return {"count": self.count, **self.sums}
@@ -87,7 +87,7 @@ class Streams(Sums):
 
 
 class Batches(BatchingFSM, Sums):
-    """Nothing wrong with it."""
+    """A correct state machine that applies commands in batches."""
 
     def apply_batch(self, logs):
         results = []
@@ -100,7 +100,7 @@ class Batches(BatchingFSM, Sums):
 
 
 class Pickles(Sums):
-    """Nothing wrong with it, as long as all that runs is of one version."""
+    """A state machine that is correct as long as all servers run the same version."""
 
     def snapshot(self):
         return pickle.dumps(sorted(self.state().items()))
@@ -110,7 +110,7 @@ class Pickles(Sums):
 
 
 class Lengths(Sums):
-    """Reads as many bytes as the header says: nothing wrong with it."""
+    """A correct state machine that reads a length-prefixed snapshot."""
 
     def snapshot(self):
         body = super().snapshot()
@@ -121,17 +121,17 @@ class Lengths(Sums):
         super().restore(io.BytesIO(source.read(length)))
 
 
-class UsesTheEntrysTime(Sums):
-    """The time at which the leader appended it is the same everywhere."""
+class UsesEntryTimestamp(Sums):
+    """A correct state machine that uses the entry's timestamp, which is the same on every server."""
 
     def apply(self, log):
         return super().apply(log), log.appended_at, log.index, log.term, {"a set", "of texts"}
 
 
-GOOD = [Sums, Streams, Batches, Pickles, Lengths, UsesTheEntrysTime]
+GOOD = [Sums, Streams, Batches, Pickles, Lengths, UsesEntryTimestamp]
 
 
-# ── deliberately broken ones ──
+# ── deliberately broken state machines ──
 
 
 class StopsAtABadCommand(Sums):
@@ -164,12 +164,12 @@ class DecodesInPlace(Sums):
         return result
 
 
-class LooksAtTheClock(Sums):
+class ReadsTheClock(Sums):
     def apply(self, log):
         return super().apply(log), int(time.time() / 86400)
 
 
-class LooksAtTheImportedClock(Sums):
+class ReadsTheImportedClock(Sums):
     def apply(self, log):
         if seconds_since_1970() // 86400 % 7 >= 0:
             self.sums["day"] = seconds_since_1970() // 86400
@@ -184,7 +184,7 @@ class MeasuresAndKeeps(Sums):
         return result
 
 
-class AsksForTheYear(Sums):
+class ReadsTheYear(Sums):
     def apply(self, log):
         return super().apply(log), datetime.datetime.now().year
 
@@ -194,7 +194,7 @@ class UsesLocalTime(Sums):
         return super().apply(log), datetime.datetime.fromtimestamp(log.appended_at / 1e9).hour
 
 
-class ThrowsDice(Sums):
+class UsesRandomNumbers(Sums):
     def apply(self, log):
         return super().apply(log) + (random.random() < 0.3)
 
@@ -205,7 +205,7 @@ class MakesNames(Sums):
         return str(uuid.uuid4())
 
 
-class TakesAnyOfASet(Sums):
+class DependsOnSetOrder(Sums):
     def apply(self, log):
         super().apply(log)
         return next(iter(set(self.sums)))
@@ -270,8 +270,8 @@ class CapturesNothing(Streams):
         self.sums = dict(json.loads(line) for line in source)
 
 
-class CapturesTheOutside(Sums):
-    """A copy, but not of what is inside."""
+class CapturesShallowCopy(Sums):
+    """A state machine whose snapshot is a shallow copy."""
 
     def __init__(self):
         super().__init__()
@@ -319,7 +319,7 @@ class RestoresAnotherType(Sums):
 
 
 class SeededOnce(Sums):
-    """Random numbers that are the same everywhere, but for the server that was restored."""
+    """A state machine whose random numbers are the same on every server except a restored one."""
 
     def __init__(self):
         super().__init__()
@@ -408,8 +408,8 @@ class CancelsTheSink(Streams):
         return captured
 
 
-class OfOneThread(Sums):
-    """A connection of sqlite3 serves the thread that made it only."""
+class BoundToOneThread(Sums):
+    """A state machine with a sqlite3 connection, which only the thread that created it may use."""
 
     def __init__(self):
         super().__init__()
@@ -426,15 +426,15 @@ BROKEN = {
     RaisesFromABatch: ("commands_are_not_fatal", r"apply_batch\(\) raised ValueError"),
     ForgetsResultsOfABatch: ("commands_are_not_fatal", "1 commands and returned 0 results"),
     DecodesInPlace: ("apply_does_not_modify_entries", "after command 0"),
-    LooksAtTheClock: ("apply_is_deterministic", "a different clock"),
-    LooksAtTheImportedClock: ("apply_is_deterministic", "a different clock"),
+    ReadsTheClock: ("apply_is_deterministic", "a different clock"),
+    ReadsTheImportedClock: ("apply_is_deterministic", "a different clock"),
     MeasuresAndKeeps: ("apply_is_deterministic", "count"),
-    ThrowsDice: ("apply_is_deterministic", "command"),
+    UsesRandomNumbers: ("apply_is_deterministic", "command"),
     MakesNames: ("apply_is_deterministic", "command 0"),
     SharesItsState: ("apply_is_deterministic", "command"),
-    AsksForTheYear: ("deterministic_across_processes", "a different clock"),
+    ReadsTheYear: ("deterministic_across_processes", "a different clock"),
     UsesLocalTime: ("deterministic_across_processes", "time zone"),
-    TakesAnyOfASet: ("deterministic_across_processes", "PYTHONHASHSEED"),
+    DependsOnSetOrder: ("deterministic_across_processes", "PYTHONHASHSEED"),
     SnapshotsASet: ("deterministic_across_processes", "the final state differs"),
     RemembersItsProcess: ("deterministic_across_processes", "command 0"),
     ReturnsItsState: ("results_do_not_change", "after all commands were applied"),
@@ -443,7 +443,7 @@ BROKEN = {
     CountsSnapshots: ("snapshot_has_no_side_effects", "after many snapshots"),
     ClearsWhenReleased: ("snapshot_has_no_side_effects", "with a snapshot before each command"),
     CapturesNothing: ("snapshot_is_point_in_time", "after 0 commands"),
-    CapturesTheOutside: ("snapshot_is_point_in_time", "indexes"),
+    CapturesShallowCopy: ("snapshot_is_point_in_time", "indexes"),
     ForgetsAField: ("restore_matches_replay", "after 3 commands, command 3"),
     RestoresAnotherType: ("restore_matches_replay", "restored from a snapshot after 3"),
     SeededOnce: ("restore_matches_replay", "after 3 commands, command 3"),
@@ -456,22 +456,22 @@ BROKEN = {
     PersistsText: ("snapshot_is_serializable", "takes bytes, not str"),
     PersistsToAFile: ("snapshot_is_serializable", "fileno"),
     CancelsTheSink: ("snapshot_is_serializable", "canceled"),
-    OfOneThread: ("commands_are_not_fatal", "every command was rejected; .*created in a thread"),
+    BoundToOneThread: ("commands_are_not_fatal", "every command was rejected; .*created in a thread"),
 }
 
 
 @pytest.mark.parametrize("kind", GOOD, ids=lambda kind: kind.__name__)
-def test_a_state_machine_without_a_fault_passes(kind):
+def test_correct_state_machine_passes(kind):
     check_fsm(kind, COMMANDS)
 
 
-def test_the_simulators_own_passes():
+def test_simulators_kv_fsm_passes():
     operations = [("put", "a"), ("append", "b"), ("cas", "ab", "c"), ("cas", "x", "y"), ("get",)]
     check_fsm(KvFsm, [encode_command(f"k{i % 3}", operations[i % 5]) for i in range(40)] + [b"no JSON"])
 
 
 @pytest.mark.parametrize(("kind", "finding"), BROKEN.items(), ids=[kind.__name__ for kind in BROKEN])
-def test_a_broken_state_machine_is_rejected_with_the_contract_it_breaks(kind, finding):
+def test_broken_state_machine_is_rejected_with_the_violated_contract(kind, finding):
     SharesItsState.sums.clear()
     contract, text = finding
     with pytest.raises(AssertionError, match=f"violates the contract {contract}: .*Contract: ") as rejected:
@@ -480,29 +480,29 @@ def test_a_broken_state_machine_is_rejected_with_the_contract_it_breaks(kind, fi
     assert rejected.match(f"{contract}: .*{text}.* Contract: ")
 
 
-def test_one_command_is_enough_to_be_checked():
+def test_single_command_is_enough_for_the_check():
     check_fsm(Sums, [b"1 x"])
     with pytest.raises(AssertionError, match="apply_is_deterministic"):
-        check_fsm(LooksAtTheClock, [b"1 x"])
+        check_fsm(ReadsTheClock, [b"1 x"])
 
 
-def test_a_factory_without_a_name_is_checked_in_this_process_alone():
+def test_anonymous_factory_is_checked_in_this_process_only():
     check_fsm(lambda: Sums(), COMMANDS)
-    check_fsm(lambda: TakesAnyOfASet(), COMMANDS)
+    check_fsm(lambda: DependsOnSetOrder(), COMMANDS)
     with pytest.raises(AssertionError, match="restore_discards_previous_state"):
         check_fsm(lambda: AddsToWhatIsThere(), COMMANDS)
 
 
-def test_the_clock_is_right_again_afterwards():
+def test_clocks_and_random_state_are_restored_after_the_check():
     real = time.time, time.monotonic, time.perf_counter, seconds_since_1970
     state = random.getstate()
     with pytest.raises(AssertionError):
-        check_fsm(LooksAtTheImportedClock, COMMANDS)
+        check_fsm(ReadsTheImportedClock, COMMANDS)
     assert (time.time, time.monotonic, time.perf_counter, seconds_since_1970) == real
     assert random.getstate() == state
 
 
-def test_other_threads_see_the_right_clock_meanwhile():
+def test_other_threads_see_the_real_clock_during_the_check():
     class Asks(Sums):
         def apply(self, log):
             seen.append(checks._on_another_thread(time.time))
@@ -524,7 +524,7 @@ print("checked")
 """
 
 
-def test_a_program_that_checks_at_its_top_does_not_start_processes_for_ever(tmp_path):
+def test_check_at_import_time_does_not_spawn_processes_recursively(tmp_path):
     (tmp_path / "mine.py").write_text(CHECKS_AT_ITS_TOP)
     done = subprocess.run(
         [sys.executable, "-c", "import mine"],
@@ -555,17 +555,17 @@ def test_a_program_that_checks_at_its_top_does_not_start_processes_for_ever(tmp_
         (lambda same=Sums(): same, [b"1 x"], "same object twice"),  # noqa: B008
     ],
 )
-def test_arguments_that_could_find_nothing_are_refused(factory, commands, text):
+def test_invalid_arguments_are_rejected(factory, commands, text):
     with pytest.raises(ConfigError, match=text):
         check_fsm(factory, commands)
 
 
-def test_every_contract_gives_a_reason():
+def test_every_contract_is_documented():
     for contract in checks.CONTRACTS:
         assert len(contract.__doc__) > 150, contract.__name__
 
 
-def test_values_are_described_by_what_they_hold():
+def test_values_are_described_by_their_contents():
     class Plain:
         def __init__(self, value):
             self.value = value

@@ -1,4 +1,4 @@
-"""check_log_store() finds what is wrong with a store, and says what and why."""
+"""Tests that check_log_store() detects broken log stores and explains each failure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pyraft.testing.check_log_store import CONTRACTS, check_log_store
 
 
 class Durable(InmemStore):
-    """An InmemStore that comes back when the same directory is opened again: nothing wrong with it."""
+    """A correct InmemStore that keeps its contents when the same directory is reopened."""
 
     def close(self):
         pass
@@ -38,7 +38,7 @@ class LosesExtensions(Durable):
         super().store_logs([rebuilt(log, extensions=b"") for log in logs])
 
 
-class LosesTheTimeOfAppending(Durable):
+class LosesTheTimestamp(Durable):
     def store_logs(self, logs):
         super().store_logs([rebuilt(log, appended_at=0) for log in logs])
 
@@ -83,7 +83,7 @@ class LeavesTheLastOfARange(Durable):
         super().delete_range(first, last - 1)
 
 
-class StumblesOverAnEmptyRange(Durable):
+class FailsOnEmptyRange(Durable):
     def delete_range(self, first, last):
         if not any(first <= index <= last for index in self._view.entries):
             raise LogNotFoundError(first)
@@ -117,7 +117,7 @@ class StoresOnlyThousand(Durable):
 
 
 class StoresOneByOne(Durable):
-    """A batch that fails half-way leaves its first half."""
+    """A store that keeps the first part of a batch that fails partway."""
 
     def store_logs(self, logs):
         for log in logs:
@@ -125,7 +125,7 @@ class StoresOneByOne(Durable):
 
 
 class ReusesItsEntries(Durable):
-    """Overwrites the entry that a reader may hold."""
+    """A store that mutates entries which a reader may still hold."""
 
     def replace_suffix(self, logs):
         for log in () if None in logs else logs:
@@ -143,7 +143,7 @@ class FillsGaps(Durable):
         super().store_logs(logs)
 
 
-class SaysItIsMonotonic(Durable):
+class ClaimsToBeMonotonic(Durable):
     def is_monotonic(self):
         return True
 
@@ -166,7 +166,7 @@ class RemembersTruncatedConfigurations(Durable):
 
 
 class PublishesTheEndFirst(Durable):
-    """last_index() names an entry for which a reader then gets something unfinished."""
+    """A store whose last_index() exposes an entry before it is completely written."""
 
     def __init__(self):
         super().__init__()
@@ -215,7 +215,7 @@ class KeepsTheFirstValue(Durable):
         self._values.setdefault(key, value)
 
 
-class WritesNumbersTheOtherWayRound(Durable):
+class SwapsByteOrder(Durable):
     def set_uint64(self, key, value):
         self.set(key, value.to_bytes(8, "little"))
 
@@ -230,8 +230,8 @@ class ForgetsValuesWithTheLog(Durable):
             self._values.clear()
 
 
-class ShowsItsBuffers(Durable):
-    """As LMDB does with buffers=True: what is shown is gone after the transaction."""
+class ExposesItsBuffers(Durable):
+    """A store that returns buffers, which LMDB with buffers=True invalidates after the transaction."""
 
     def get_log(self, index):
         log = super().get_log(index)
@@ -245,7 +245,7 @@ class ReturnsNumbersForTypes(Durable):
 
 
 class StoresTheTermBefore(Durable):
-    """Keeps the term of the entry that was there."""
+    """A store that keeps the term of an overwritten entry."""
 
     def store_logs(self, logs):
         old = self._view.entries
@@ -273,7 +273,7 @@ class LeavesTheFirstOfARange(Durable):
 
 
 class RemembersWhatItRead(Durable):
-    """A cache that is not told of replaced suffixes."""
+    """A store whose cache is not invalidated when a suffix is replaced."""
 
     def __init__(self):
         super().__init__()
@@ -313,7 +313,7 @@ class MixesUpABatch(Durable):
 
 
 class StoresLater(Durable):
-    """Answers, and stores when it is asked next."""
+    """A store that returns from a write and performs it on the next call."""
 
     def __init__(self):
         super().__init__()
@@ -377,7 +377,7 @@ class ForgetsValuesWhenReopened(Durable):
 
 
 class WritesWhenClosed(Durable):
-    """Keeps all in memory and writes one file in the end."""
+    """A store that keeps everything in memory and writes a single file on close."""
 
     def __init__(self, path):
         super().__init__()
@@ -403,7 +403,7 @@ def open_lmdb(path):
 BROKEN = {
     NotEmptyWhenNew: "new_store_is_empty",
     LosesExtensions: "all_fields_round_trip",
-    LosesTheTimeOfAppending: "all_fields_round_trip",
+    LosesTheTimestamp: "all_fields_round_trip",
     LosesTheTypeOfBarriers: "all_fields_round_trip",
     RaisesKeyErrorForMissing: "new_store_is_empty",
     ReturnsNoneForMissing: "new_store_is_empty",
@@ -411,7 +411,7 @@ BROKEN = {
     SortsIndexesAsText: "indexes_sort_numerically",
     KeepsTheOldEntry: "store_logs_overwrites_same_index",
     LeavesTheLastOfARange: "missing_entry_raises_log_not_found",
-    StumblesOverAnEmptyRange: "delete_range_is_inclusive",
+    FailsOnEmptyRange: "delete_range_is_inclusive",
     LeavesTheEndOfAReplacedSuffix: "replace_suffix_truncates_log",
     ForgetsTheLimitOfBytes: "get_logs_respects_limits",
     ReturnsNothingForALargeEntry: "get_logs_respects_limits",
@@ -420,16 +420,16 @@ BROKEN = {
     StoresOneByOne: "rejected_write_has_no_effect",
     ReusesItsEntries: "returned_entries_do_not_change",
     FillsGaps: "gaps_are_rejected_or_preserved",
-    SaysItIsMonotonic: "gaps_are_rejected_or_preserved",
+    ClaimsToBeMonotonic: "gaps_are_rejected_or_preserved",
     RemembersTruncatedConfigurations: "configuration_indexes_match_log",
     PublishesTheEndFirst: "concurrent_reads_are_consistent",
     ClosesOnlyOnce: "close_is_idempotent",
     TurnsEmptyValuesIntoNone: "values_round_trip",
     IgnoresTheCaseOfKeys: "values_round_trip",
     KeepsTheFirstValue: "values_round_trip",
-    WritesNumbersTheOtherWayRound: "integers_round_trip",
+    SwapsByteOrder: "integers_round_trip",
     ForgetsValuesWithTheLog: "log_and_values_are_independent",
-    ShowsItsBuffers: "all_fields_round_trip",
+    ExposesItsBuffers: "all_fields_round_trip",
     ReturnsNumbersForTypes: "all_fields_round_trip",
     StoresTheTermBefore: "store_logs_overwrites_same_index",
     KeepsTheFirstIndex: "delete_range_is_inclusive",
@@ -451,8 +451,8 @@ def opener(kind):
     return lambda path: stores.setdefault(path, kind()) if kind is not ClosesOnlyOnce else kind()
 
 
-class OnlyWhatItMust(LogStore):
-    """The five methods, as one writes them first."""
+class MinimalStore(LogStore):
+    """A naive store that implements only the five required methods."""
 
     def __init__(self):
         self.logs = {}
@@ -477,32 +477,32 @@ class OnlyWhatItMust(LogStore):
             self.logs.pop(index, None)
 
 
-class AllAtOnce(OnlyWhatItMust):
-    """As a database does."""
+class AtomicStore(MinimalStore):
+    """A store that writes each batch atomically, as a database does."""
 
     def store_logs(self, logs):
         self.logs = self.logs | {log.index: log for log in logs}
 
 
-def test_the_defaults_of_the_interface_will_do(tmp_path):
-    check_log_store(lambda path: OnlyWhatItMust(), tmp_path, durable=False)
+def test_default_methods_of_the_interface_pass(tmp_path):
+    check_log_store(lambda path: MinimalStore(), tmp_path, durable=False)
     (tmp_path / "again").mkdir()
-    check_log_store(opener(AllAtOnce), tmp_path / "again")
+    check_log_store(opener(AtomicStore), tmp_path / "again")
 
 
-def test_a_store_without_a_fault_passes(tmp_path):
+def test_correct_store_passes(tmp_path):
     check_log_store(opener(Durable), tmp_path)
 
 
 @pytest.mark.parametrize(("kind", "contract"), BROKEN.items(), ids=[kind.__name__ for kind in BROKEN])
-def test_a_broken_store_is_rejected_with_the_contract_it_breaks(kind, contract, tmp_path):
+def test_broken_store_is_rejected_with_the_violated_contract(kind, contract, tmp_path):
     durable = kind is not ClosesOnlyOnce
     with pytest.raises(AssertionError, match=f"violates the contract {contract}: .*Contract: ") as rejected:
         check_log_store(opener(kind), tmp_path, durable=durable)
     assert type(rejected.value) is AssertionError
 
 
-def test_a_store_that_forgets_is_rejected_unless_it_says_so(tmp_path):
+def test_volatile_store_is_rejected_unless_durable_is_false(tmp_path):
     with pytest.raises(AssertionError, match="reopening"):
         check_log_store(lambda path: InmemStore(), tmp_path)
     (tmp_path / "again").mkdir()
@@ -530,19 +530,19 @@ def test_lmdb_survives_a_kill(tmp_path):
         (lambda path: InmemStore(), 7, "directory must be the path of an empty directory, got 7"),
     ],
 )
-def test_arguments_that_could_find_nothing_are_refused(open_store, directory, text, tmp_path):
+def test_invalid_arguments_are_rejected(open_store, directory, text, tmp_path):
     where = tmp_path / directory if isinstance(directory, str) else directory
     with pytest.raises(ConfigError, match=text):
         check_log_store(open_store, where)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_directory_that_was_used_before_is_refused(tmp_path):
+def test_previously_used_directory_is_rejected(tmp_path):
     check_log_store(lambda path: InmemStore(), tmp_path, durable=False)
     with pytest.raises(ConfigError, match="new_store_is_empty already exists in .*; pass an empty directory"):
         check_log_store(lambda path: InmemStore(), tmp_path, durable=False)
 
 
-def test_every_contract_gives_a_reason():
+def test_every_contract_is_documented():
     for contract in CONTRACTS:
         assert len(contract.__doc__) > 80, contract.__name__

@@ -1,4 +1,4 @@
-"""check_snapshot_store() finds what is wrong with a store, and says what and why."""
+"""Tests that check_snapshot_store() detects broken snapshot stores and explains each failure."""
 
 import os
 from io import BytesIO
@@ -39,8 +39,8 @@ class Sink(SnapshotSink):
         self.is_open = False
 
 
-class Sound(SnapshotStore):
-    """Keeps two snapshots and comes back when it is opened again: nothing wrong with it."""
+class CorrectStore(SnapshotStore):
+    """A correct store that retains two snapshots and keeps them when it is reopened."""
 
     Sink = Sink
 
@@ -84,14 +84,14 @@ class Sound(SnapshotStore):
         return meta, BytesIO(state)
 
 
-class NotEmptyWhenNew(Sound):
+class NotEmptyWhenNew(CorrectStore):
     def __init__(self):
         super().__init__()
         self.create(1, 1, 1, None, 1, None).close()
 
 
-class VisibleFromTheBeginning(Sound):
-    """As hashicorp/raft's InmemSnapshotStore."""
+class VisibleFromTheBeginning(CorrectStore):
+    """A store that lists a snapshot before it is complete, like hashicorp/raft's InmemSnapshotStore."""
 
     def create(self, *arguments):
         sink = super().create(*arguments)
@@ -99,23 +99,23 @@ class VisibleFromTheBeginning(Sound):
         return sink
 
 
-class LosesTheNonvoters(Sound):
+class LosesTheNonvoters(CorrectStore):
     def create(self, version, index, term, configuration, configuration_index, transport):
         voters = type(configuration)(configuration.voters)
         return super().create(version, index, term, voters, configuration_index, transport)
 
 
-class TakesItsOwnIndexForTheConfigurations(Sound):
+class TakesItsOwnIndexForTheConfigurations(CorrectStore):
     def create(self, version, index, term, configuration, configuration_index, transport):
         return super().create(version, index, term, configuration, index, transport)
 
 
-class SortsAsText(Sound):
+class SortsAsText(CorrectStore):
     def age(self, id):
         return id
 
 
-class SortsByTimeOfClosing(Sound):
+class SortsByTimeOfClosing(CorrectStore):
     def list(self):
         return [meta for meta, _ in list(self.kept.values())[::-1]]
 
@@ -124,18 +124,18 @@ class SortsByTimeOfClosing(Sound):
         super().keep(sink)
 
 
-class SortsByIndexAlone(Sound):
+class SortsByIndexAlone(CorrectStore):
     def age(self, id):
         return int(id.split("-")[1])
 
 
-class PutsTheOldOfOnePositionFirst(Sound):
+class PutsTheOldOfOnePositionFirst(CorrectStore):
     def age(self, id):
         term, index, number = super().age(id)
         return term, index, -number
 
 
-class ListsWhatItDropped(Sound):
+class ListsWhatItDropped(CorrectStore):
     def __init__(self):
         super().__init__()
         self.metas = {}
@@ -149,21 +149,21 @@ class ListsWhatItDropped(Sound):
         return [self.metas[id] for id in sorted(self.metas, key=self.age, reverse=True)]
 
 
-class KeepsWhatWasCancelled(Sound):
+class KeepsWhatWasCancelled(CorrectStore):
     class Sink(Sink):
         def cancel(self):
             if self.is_open:
                 self.close()
 
 
-class ClosesAfterCancelAsIfNothingWere(Sound):
+class IgnoresCancelOnClose(CorrectStore):
     class Sink(Sink):
         def close(self):
             if self.is_open:
                 super().close()
 
 
-class ClosesOnlyOnce(Sound):
+class ClosesOnlyOnce(CorrectStore):
     class Sink(Sink):
         def close(self):
             if not self.is_open:
@@ -171,14 +171,14 @@ class ClosesOnlyOnce(Sound):
             super().close()
 
 
-class CancelsWhatIsClosed(Sound):
+class CancelsWhatIsClosed(CorrectStore):
     class Sink(Sink):
         def cancel(self):
             super().cancel()
             self.store.kept.pop(self.id, None)
 
 
-class GoesOnWriting(Sound):
+class KeepsWriting(CorrectStore):
     class Sink(Sink):
         def write(self, data):
             if self.id in self.store.kept:
@@ -188,7 +188,7 @@ class GoesOnWriting(Sound):
             return super().write(data)
 
 
-class CancelsTheOneBefore(Sound):
+class CancelsTheOneBefore(CorrectStore):
     class Sink(Sink):
         def cancel(self):
             super().cancel()
@@ -196,24 +196,24 @@ class CancelsTheOneBefore(Sound):
                 self.store.kept.clear()
 
 
-class NamesByPosition(Sound):
+class NamesByPosition(CorrectStore):
     def name(self, index, term):
         return f"{term}-{index}-1"
 
 
-class CutsLargeStates(Sound):
+class CutsLargeStates(CorrectStore):
     def keep(self, sink):
         sink.state = sink.state[: 1 << 20]
         super().keep(sink)
 
 
-class TakesOnlyPartOfAPiece(Sound):
+class TakesOnlyPartOfAPiece(CorrectStore):
     class Sink(Sink):
         def write(self, data):
             return super().write(data[: 1 << 19])
 
 
-class SharesOneReader(Sound):
+class SharesOneReader(CorrectStore):
     def __init__(self):
         super().__init__()
         self.readers = {}
@@ -225,8 +225,8 @@ class SharesOneReader(Sound):
         return meta, self.readers.setdefault(id, reader)
 
 
-class ReadsFromWhatIsKept(Sound):
-    """A reader that opens the state again for each piece."""
+class ReadsFromWhatIsKept(CorrectStore):
+    """A store whose reader looks the snapshot up again for each chunk."""
 
     def open(self, id):
         meta, state = super().open(id)
@@ -241,13 +241,13 @@ class ReadsFromWhatIsKept(Sound):
         return meta, Reader(state.getvalue())
 
 
-class RaisesKeyErrorForMissing(Sound):
+class RaisesKeyErrorForMissing(CorrectStore):
     def open(self, id):
         meta, state = self.kept[id]
         return meta, BytesIO(state)
 
 
-class TakesAnyVersion(Sound):
+class TakesAnyVersion(CorrectStore):
     def create(self, version, *arguments):
         return super().create(1, *arguments)
 
@@ -263,10 +263,10 @@ BROKEN = {
     PutsTheOldOfOnePositionFirst: "ties_are_listed_newest_first",
     ListsWhatItDropped: "listed_snapshots_can_be_opened",
     KeepsWhatWasCancelled: "canceled_snapshot_is_not_listed",
-    ClosesAfterCancelAsIfNothingWere: "canceled_snapshot_cannot_be_closed",
+    IgnoresCancelOnClose: "canceled_snapshot_cannot_be_closed",
     ClosesOnlyOnce: "close_is_idempotent",
     CancelsWhatIsClosed: "close_is_idempotent",
-    GoesOnWriting: "write_after_close_raises",
+    KeepsWriting: "write_after_close_raises",
     CancelsTheOneBefore: "canceled_snapshot_is_not_listed",
     NamesByPosition: "snapshot_ids_are_unique",
     CutsLargeStates: "large_snapshots_round_trip",
@@ -283,12 +283,12 @@ def opener(kind):
     return lambda path: stores[path] if path in stores else stores.setdefault(path, kind())
 
 
-def test_a_store_without_a_fault_passes(tmp_path):
-    check_snapshot_store(opener(Sound), tmp_path)
+def test_correct_store_passes(tmp_path):
+    check_snapshot_store(opener(CorrectStore), tmp_path)
 
 
-def test_our_stores_pass(tmp_path, monkeypatch):
-    monkeypatch.setattr(os, "fsync", lambda fd: None)  # it is slow, and no power is cut here
+def test_built_in_stores_pass(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", lambda fd: None)  # fsync is slow, and this test involves no power loss.
     for name in ("file", "inmem", "keeps one", "keeps many"):
         (tmp_path / name).mkdir()
     check_snapshot_store(FileSnapshotStore, tmp_path / "file")
@@ -298,19 +298,19 @@ def test_our_stores_pass(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("kind", "contract"), BROKEN.items(), ids=[kind.__name__ for kind in BROKEN])
-def test_a_broken_store_is_rejected_with_the_contract_it_breaks(kind, contract, tmp_path):
+def test_broken_store_is_rejected_with_the_violated_contract(kind, contract, tmp_path):
     with pytest.raises(AssertionError, match=f"violates the contract {contract}: .*Contract: ") as rejected:
         check_snapshot_store(opener(kind), tmp_path)
     assert type(rejected.value) is AssertionError
 
 
-def test_a_store_that_forgets_is_rejected_unless_it_says_so(tmp_path):
+def test_volatile_store_is_rejected_unless_durable_is_false(tmp_path):
     with pytest.raises(AssertionError, match="reopening"):
         check_snapshot_store(lambda path: InmemSnapshotStore(), tmp_path)
 
 
-def test_a_store_that_brings_unfinished_ones_back_is_rejected(tmp_path):
-    class CompletesWhatDied(Sound):
+def test_store_that_recovers_incomplete_snapshots_is_rejected(tmp_path):
+    class RecoversIncompleteSnapshots(CorrectStore):
         def __init__(self):
             super().__init__()
             self.begun = []
@@ -329,22 +329,24 @@ def test_a_store_that_brings_unfinished_ones_back_is_rejected(tmp_path):
     with pytest.raises(AssertionError, match="violates the contract unfinished_snapshot_is_ignored"):
         check_snapshot_store(
             lambda path: (
-                stores[path].reopened() if path in stores else stores.setdefault(path, CompletesWhatDied())
+                stores[path].reopened()
+                if path in stores
+                else stores.setdefault(path, RecoversIncompleteSnapshots())
             ),
             tmp_path,
         )
 
 
-def test_a_store_that_keeps_nothing_is_not_one(tmp_path):
+def test_discarding_store_is_rejected(tmp_path):
     with pytest.raises(AssertionError, match="violates the contract snapshot_is_listed_after_close"):
         check_snapshot_store(lambda path: DiscardSnapshotStore(), tmp_path, durable=False)
 
 
-def test_every_contract_gives_a_reason():
+def test_every_contract_is_documented():
     for contract in CONTRACTS:
         assert len(contract.__doc__) > 80, contract.__name__
 
 
-def test_every_contract_is_broken_by_a_store_above():
+def test_every_contract_is_violated_by_a_broken_store():
     untested = {contract.__name__ for contract in CONTRACTS} - set(BROKEN.values())
-    assert untested == {"unfinished_snapshot_is_ignored"}  # which has a test of its own
+    assert untested == {"unfinished_snapshot_is_ignored"}  # This contract has its own test.

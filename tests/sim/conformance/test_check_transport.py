@@ -1,4 +1,4 @@
-"""The transports that come with pyraft keep every contract."""
+"""Tests that check_transport() accepts the built-in transports and detects broken ones."""
 
 import importlib
 import threading
@@ -19,7 +19,7 @@ from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport
 from pyraft.transport.base import AppendPipeline, IncomingRpc
 from tests.sim.conformance.check_modules import set_in_all
 
-# By its full name: the package may export the function under the same one.
+# Import the module by its full name, because the package may export a function of the same name.
 checks = importlib.import_module("pyraft.testing.check_transport")
 
 
@@ -33,29 +33,29 @@ def grpc_pair():
     return GrpcTransport("127.0.0.1:0"), GrpcTransport("127.0.0.1:0")
 
 
-def test_inmem():
+def test_inmem_transport_passes():
     check_transport(inmem_pair)
 
 
-def test_inmem_with_delays():
+def test_inmem_transport_with_delays_passes():
     check_transport(lambda: inmem_pair(0.001))
 
 
 @pytest.mark.parametrize("contract", checks.CONTRACTS, ids=lambda contract: contract.__name__)
-def test_grpc(contract, monkeypatch):
+def test_grpc_transport_passes(contract, monkeypatch):
     monkeypatch.setattr(checks, "CONTRACTS", (contract,))
     check_transport(grpc_pair)
 
 
-# ── transports that break a contract are found, by name ──
+# ── deliberately broken transports ──
 
 
 class Broken(InmemTransport):
-    """Does what the subclass does to everything that it serves or calls."""
+    """The base class of the deliberately broken transports."""
 
 
 class Pipe(AppendPipeline):
-    """A pipeline around another one, to break it."""
+    """A wrapper around a pipeline, which subclasses override to inject a bug."""
 
     def __init__(self, inner):
         self.inner = inner
@@ -131,7 +131,7 @@ class RaisesTimeoutError(Broken):
             raise
 
 
-class NeverSaysAbandoned(Broken):
+class NeverReportsAbandoned(Broken):
     def serve(self, handler):
         def receive(rpc):
             handler.receive(IncomingRpc(rpc.request, rpc.respond, rpc.size_bytes))
@@ -147,7 +147,7 @@ class HidesTheReason(Broken):
             raise TransportError(f"{peer.address}: failed") from error
 
 
-class DoesNotSayWho(Broken):
+class OmitsThePeer(Broken):
     def call(self, peer, request, timeout):
         try:
             return super().call(peer, request, timeout)
@@ -231,7 +231,7 @@ class ForgetsForEver(Broken):
 
 
 class Rewrites(Broken):
-    """Changes each request on its way through a pipeline."""
+    """A transport that modifies each request sent through a pipeline."""
 
     def pipeline(self, peer, on_reply, on_error):
         rewrite = self.rewrite
@@ -249,7 +249,7 @@ class LosesExtensionsOnPipelines(Rewrites):
         return replace(request, entries=entries)
 
 
-class LosesTheTimeOfAppending(Rewrites):
+class LosesTheTimestamp(Rewrites):
     def rewrite(self, request):
         entries = [Log(e.index, e.term, e.type, e.data, e.extensions) for e in request.entries]
         return replace(request, entries=entries)
@@ -265,7 +265,7 @@ class CutsRequestsShort(Rewrites):
         return replace(request, entries=request.entries[:1000])
 
 
-class RefusesLargeEntries(Broken):
+class RejectsLargeEntries(Broken):
     def call(self, peer, request, timeout):
         if any(len(e.data) > 1 << 20 for e in getattr(request, "entries", ())):
             raise TransportError("message larger than max")
@@ -286,19 +286,19 @@ class OvertakesOnAPipeline(Broken):
         return Overtaking(super().pipeline(peer, on_reply, on_error))
 
 
-class ForgetsWhoAsks(Broken):
+class LosesTheSender(Broken):
     def call(self, peer, request, timeout):
         return super().call(peer, replace(request, header=RpcHeader()), timeout)
 
 
-class GivesTheAnswerBefore(Broken):
+class ReturnsThePreviousResponse(Broken):
     def call(self, peer, request, timeout):
         answer = super().call(peer, request, timeout)
         before, self.before = getattr(self, "before", answer), answer
         return before
 
 
-class AnswersErrorsItself(Broken):
+class TurnsErrorsIntoResponses(Broken):
     def call(self, peer, request, timeout):
         try:
             return super().call(peer, request, timeout)
@@ -317,7 +317,7 @@ class SendsOtherBytes(Broken):
         return super().install_snapshot(peer, request, turned, timeout, is_over)
 
 
-class HidesWhyASnapshotWasRefused(Broken):
+class HidesSnapshotRejectionReason(Broken):
     def install_snapshot(self, peer, request, source, timeout, is_over):
         try:
             return super().install_snapshot(peer, request, source, timeout, is_over)
@@ -325,12 +325,12 @@ class HidesWhyASnapshotWasRefused(Broken):
             raise TransportError(f"{peer.address}: failed") from error
 
 
-class SaysASnapshotWasTaken(Broken):
+class FakesSnapshotSuccess(Broken):
     def install_snapshot(self, peer, request, source, timeout, is_over):
         return replace(super().install_snapshot(peer, request, source, timeout, is_over), success=True)
 
 
-class AsksNeverWhetherItIsOver(Broken):
+class IgnoresCancellation(Broken):
     def install_snapshot(self, peer, request, source, timeout, is_over):
         return super().install_snapshot(peer, request, source, timeout, lambda: False)
 
@@ -351,9 +351,9 @@ BROKEN = {
     IgnoresTheDeadline: checks.call_times_out,
     GivesUpAtOnce: checks.call_times_out,
     RaisesTimeoutError: checks.call_times_out,
-    NeverSaysAbandoned: checks.timed_out_call_is_marked_abandoned,
+    NeverReportsAbandoned: checks.timed_out_call_is_marked_abandoned,
     HidesTheReason: checks.error_response_reaches_caller,
-    DoesNotSayWho: checks.unreachable_peer_error_includes_address,
+    OmitsThePeer: checks.unreachable_peer_error_includes_address,
     SwapsReplies: checks.pipeline_preserves_order,
     RepeatsReplies: checks.pipeline_preserves_order,
     WaitsForEachReply: checks.pipeline_send_does_not_block,
@@ -366,27 +366,27 @@ BROKEN = {
     ForgetsForEver: transport.forgotten_peer_can_be_called_again,
     LeavesAThread: transport.close_stops_all_threads,
     SendsOtherBytes: transport_snapshots.snapshot_arrives_intact,
-    HidesWhyASnapshotWasRefused: transport_snapshots.snapshot_error_reaches_sender,
-    SaysASnapshotWasTaken: transport_snapshots.early_response_stops_snapshot,
-    AsksNeverWhetherItIsOver: transport_snapshots.snapshot_can_be_canceled,
+    HidesSnapshotRejectionReason: transport_snapshots.snapshot_error_reaches_sender,
+    FakesSnapshotSuccess: transport_snapshots.early_response_stops_snapshot,
+    IgnoresCancellation: transport_snapshots.snapshot_can_be_canceled,
     LosesExtensionsOnPipelines: checks.pipeline_preserves_all_fields,
-    LosesTheTimeOfAppending: checks.pipeline_preserves_all_fields,
+    LosesTheTimestamp: checks.pipeline_preserves_all_fields,
     TakesNoEntriesForAHeartbeat: checks.pipeline_preserves_all_fields,
     CutsRequestsShort: checks.large_messages_are_delivered,
-    RefusesLargeEntries: checks.large_messages_are_delivered,
+    RejectsLargeEntries: checks.large_messages_are_delivered,
     OvertakesOnAPipeline: checks.pipeline_preserves_order,
-    ForgetsWhoAsks: checks.messages_arrive_intact,
-    GivesTheAnswerBefore: checks.concurrent_calls_get_their_own_responses,
-    AnswersErrorsItself: checks.error_response_reaches_caller,
+    LosesTheSender: checks.messages_arrive_intact,
+    ReturnsThePreviousResponse: checks.concurrent_calls_get_their_own_responses,
+    TurnsErrorsIntoResponses: checks.error_response_reaches_caller,
     ServesAfterClose: checks.unreachable_peer_error_includes_address,
 }
 
 
 @pytest.mark.parametrize("broken", BROKEN, ids=lambda kind: kind.__name__)
-def test_a_broken_transport_is_refused_with_the_contract_that_it_breaks(broken, monkeypatch):
+def test_broken_transport_is_rejected_with_the_violated_contract(broken, monkeypatch):
     contract = BROKEN[broken]
     set_in_all(monkeypatch, "_EVENT_TIMEOUT", 0.5)
-    # What is broken may break earlier contracts too: the question is whether this one notices.
+    # The bug may also violate earlier contracts, so run only the check that must detect it.
     monkeypatch.setattr(checks, "CONTRACTS", (contract,))
 
     def pair():
@@ -398,7 +398,7 @@ def test_a_broken_transport_is_refused_with_the_contract_that_it_breaks(broken, 
     assert f"violated contract: {contract.__doc__}" in refused.value.__notes__
 
 
-def test_every_contract_is_said_in_words():
+def test_every_contract_has_a_unique_docstring():
     assert all(contract.__doc__ for contract in checks.CONTRACTS)
     assert len({contract.__doc__ for contract in checks.CONTRACTS}) == len(checks.CONTRACTS)
 
@@ -413,6 +413,6 @@ def test_every_contract_is_said_in_words():
         (lambda: inmem_pair()[:1] * 2, "the same transport twice"),
     ],
 )
-def test_what_makes_no_pair_is_refused(make_pair, text):
+def test_invalid_pair_factory_is_rejected(make_pair, text):
     with pytest.raises(ConfigError, match=text):
         check_transport(make_pair)

@@ -1,4 +1,4 @@
-"""Transports that break a contract about snapshots are found, by name."""
+"""Tests that check_transport() detects transports that violate a snapshot contract."""
 
 import importlib
 import threading
@@ -15,12 +15,12 @@ from pyraft.testing.conformance import transport as transport_snapshots
 from pyraft.transport import InmemNetwork, InmemTransport, Transport
 from tests.sim.conformance.check_modules import set_in_all
 
-# By its full name: the package may export the function under the same one.
+# Import the module by its full name, because the package may export a function of the same name.
 checks = importlib.import_module("pyraft.testing.check_transport")
 
 
 class Changed:
-    """A source around another one."""
+    """A wrapper around a snapshot source that can modify the data."""
 
     def __init__(self, inner, change=lambda data: data):
         self.inner = inner
@@ -30,8 +30,8 @@ class Changed:
         return self.change(self.inner.read(size))
 
 
-class ReceivesOtherwise(InmemTransport):
-    """Its handler is asked by ``receive_snapshot(ask, request, source)``."""
+class InterceptsSnapshots(InmemTransport):
+    """A transport that routes incoming snapshots through the subclass's ``receive_snapshot`` method."""
 
     def serve(self, handler):
         def receive_snapshot(request, source):
@@ -45,23 +45,23 @@ class ForgetsWhoWasThere(InmemTransport):
         return super().install_snapshot(peer, replace(request, configuration=Configuration()), *rest)
 
 
-class TurnsABit(InmemTransport):
+class FlipsABit(InmemTransport):
     def install_snapshot(self, peer, request, source, *rest):
         changed = Changed(source, lambda data: data[:-1] + bytes([data[-1] ^ 1]))
         return super().install_snapshot(peer, request, changed, *rest)
 
 
-class TurnsEveryPieceAround(ReceivesOtherwise):
+class ReversesEveryChunk(InterceptsSnapshots):
     def receive_snapshot(self, ask, request, source):
         return ask(request, Changed(source, lambda data: data[::-1]))
 
 
-class AlwaysSucceeds(ReceivesOtherwise):
+class AlwaysSucceeds(InterceptsSnapshots):
     def receive_snapshot(self, ask, request, source):
         return replace(ask(request, source), success=True, term=7)
 
 
-class HidesTheReason(ReceivesOtherwise):
+class HidesTheReason(InterceptsSnapshots):
     def receive_snapshot(self, ask, request, source):
         answer = None
         with suppress(Exception):
@@ -69,7 +69,7 @@ class HidesTheReason(ReceivesOtherwise):
         return TransportError("no") if answer is None or isinstance(answer, Exception) else answer
 
 
-class AnswersWhenAllHasCome(ReceivesOtherwise):
+class RespondsOnlyAfterAllData(InterceptsSnapshots):
     def receive_snapshot(self, ask, request, source):
         answer = ask(request, source)
         with suppress(TransportError):
@@ -78,7 +78,7 @@ class AnswersWhenAllHasCome(ReceivesOtherwise):
         return answer
 
 
-class FillsUpWhatIsShort(InmemTransport):
+class PadsShortSnapshots(InmemTransport):
     def install_snapshot(self, peer, request, source, *rest):
         filled = bytearray()
 
@@ -93,7 +93,7 @@ class FillsUpWhatIsShort(InmemTransport):
         return super().install_snapshot(peer, request, SimpleNamespace(read=read), *rest)
 
 
-class TakesABreakForTheEnd(ReceivesOtherwise):
+class TreatsInterruptionAsEof(InterceptsSnapshots):
     def receive_snapshot(self, ask, request, source):
         def read(size):
             try:
@@ -104,7 +104,7 @@ class TakesABreakForTheEnd(ReceivesOtherwise):
         return ask(request, SimpleNamespace(read=read))
 
 
-class KeepsItAllInMemory(ReceivesOtherwise):
+class KeepsItAllInMemory(InterceptsSnapshots):
     def receive_snapshot(self, ask, request, source):
         read = 0
         while read < min(request.size, 70 * 2**20):
@@ -112,12 +112,12 @@ class KeepsItAllInMemory(ReceivesOtherwise):
         return ask(request, source)
 
 
-class WaitsForEver(InmemTransport):
+class WaitsForever(InmemTransport):
     def install_snapshot(self, peer, request, source, timeout, is_over):
         return super().install_snapshot(peer, request, source, timeout * 1000, is_over)
 
 
-class OneThingAtATime(InmemTransport):
+class SerializesAllCalls(InmemTransport):
     def __init__(self, network, address):
         super().__init__(network, address)
         self._one = threading.Lock()
@@ -131,7 +131,7 @@ class OneThingAtATime(InmemTransport):
             return super().install_snapshot(*arguments)
 
 
-class NeverAsksWhetherItIsOver(InmemTransport):
+class IgnoresCancellation(InmemTransport):
     def install_snapshot(self, peer, request, source, timeout, is_over):
         return super().install_snapshot(peer, request, source, timeout, lambda: False)
 
@@ -144,24 +144,24 @@ class LeavesSnapshotsAlone(InmemTransport):
 
 BROKEN = {
     ForgetsWhoWasThere: transport_snapshots.snapshot_arrives_intact,
-    TurnsABit: transport_snapshots.snapshot_arrives_intact,
-    TurnsEveryPieceAround: transport_snapshots.snapshot_arrives_intact,
+    FlipsABit: transport_snapshots.snapshot_arrives_intact,
+    ReversesEveryChunk: transport_snapshots.snapshot_arrives_intact,
     AlwaysSucceeds: transport_snapshots.early_response_stops_snapshot,
     HidesTheReason: transport_snapshots.snapshot_error_reaches_sender,
-    AnswersWhenAllHasCome: transport_snapshots.early_response_stops_snapshot,
-    FillsUpWhatIsShort: transport_snapshots.source_failure_aborts_snapshot,
-    TakesABreakForTheEnd: transport_snapshots.source_failure_aborts_snapshot,
+    RespondsOnlyAfterAllData: transport_snapshots.early_response_stops_snapshot,
+    PadsShortSnapshots: transport_snapshots.source_failure_aborts_snapshot,
+    TreatsInterruptionAsEof: transport_snapshots.source_failure_aborts_snapshot,
     KeepsItAllInMemory: transport_snapshots.snapshot_applies_backpressure,
-    WaitsForEver: transport_snapshots.snapshot_applies_backpressure,
-    OneThingAtATime: transport_snapshots.snapshot_does_not_block_other_requests,
-    NeverAsksWhetherItIsOver: transport_snapshots.snapshot_can_be_canceled,
+    WaitsForever: transport_snapshots.snapshot_applies_backpressure,
+    SerializesAllCalls: transport_snapshots.snapshot_does_not_block_other_requests,
+    IgnoresCancellation: transport_snapshots.snapshot_can_be_canceled,
     LeavesSnapshotsAlone: transport_snapshots.receiver_close_aborts_snapshots,
 }
 
 
 @pytest.fixture
 def pair():
-    """Makes pairs of transports of a kind, and closes them for good."""
+    """Yield a factory of transport pairs, and close the transports after the test."""
     made = []
 
     def make(kind):
@@ -176,7 +176,7 @@ def pair():
 
 
 @pytest.mark.parametrize("broken", BROKEN, ids=lambda kind: kind.__name__)
-def test_a_broken_transport_is_refused_with_the_contract_that_it_breaks(broken, monkeypatch, pair):
+def test_broken_transport_is_rejected_with_the_violated_contract(broken, monkeypatch, pair):
     contract = BROKEN[broken]
     set_in_all(monkeypatch, "_EVENT_TIMEOUT", 0.5)
     monkeypatch.setattr(checks, "CONTRACTS", (contract,))
@@ -185,7 +185,7 @@ def test_a_broken_transport_is_refused_with_the_contract_that_it_breaks(broken, 
     assert f"violated contract: {contract.__doc__}" in refused.value.__notes__
 
 
-def test_a_transport_that_goes_on_for_ever_does_not_after_the_check(monkeypatch, pair):
+def test_hanging_snapshot_transfer_is_stopped_after_the_check(monkeypatch, pair):
     ended = threading.Event()
 
     class EndlessUnlessStopped(LeavesSnapshotsAlone):
@@ -202,7 +202,7 @@ def test_a_transport_that_goes_on_for_ever_does_not_after_the_check(monkeypatch,
     assert ended.wait(20)
 
 
-def test_a_transport_of_a_time_before_snapshots_is_as_good_as_ever(monkeypatch, pair):
+def test_transport_without_snapshot_support_passes(monkeypatch, pair):
     class Older(InmemTransport):
         install_snapshot = Transport.install_snapshot
 
@@ -212,7 +212,7 @@ def test_a_transport_of_a_time_before_snapshots_is_as_good_as_ever(monkeypatch, 
         pair(Older)[0].install_snapshot(None, None, None, 1.0, lambda: False)
 
 
-def test_every_contract_about_snapshots_is_seen_to_be_broken():
+def test_every_snapshot_contract_is_violated_by_a_broken_transport():
     assert set(BROKEN.values()) | {transport_snapshots.sender_close_aborts_snapshots} == set(
         transport_snapshots.SNAPSHOT_CONTRACTS
     )

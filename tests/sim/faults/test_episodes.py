@@ -1,4 +1,4 @@
-"""Episodes: every story ends well with the library as it is, and their judges notice where it is not."""
+"""Tests that every episode passes with the unmodified library, and that its checks detect injected bugs."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ def told(cluster):
 
 
 def play(story, servers=3, config=QUICK):
-    """Run ``story(stage, leader)`` on a thread of the simulation."""
+    """Run the script with the stage and the leader as arguments, on a simulated thread."""
     with SimCluster(servers, 1, config=config) as cluster:
         stage = Stage(cluster)
         cluster.scheduler.spawn("story", lambda: story(stage, stage.aftermath.check_rest(stage.well))).join()
 
 
-# -- with the library as it is -----------------------------------------------------------------------
+# -- unmodified library --
 
 
 @pytest.mark.parametrize("story", scripts.STORIES, ids=lambda story: story.__name__)
-def test_a_story_ends_well(story, monkeypatch):
+def test_episode_script_passes(story, monkeypatch):
     monkeypatch.setattr(scripts, "STORIES", {story: 1})
     with SimCluster(3, 4, config=QUICK, faults=[Episodes(0.03, 0.001)]) as cluster:
         cluster.client(rate=30)
@@ -59,31 +59,29 @@ def test_a_story_ends_well(story, monkeypatch):
 
 
 def lose_a_restore(stage, first, rng):
-    """The leader, and as many others as make no majority, stand on a state that the rest never hear of."""
+    """Restore a snapshot on a minority that includes the leader, while the other servers are unreachable."""
     cluster, others = stage.cluster, stage.followers(first)
     informed = [first, *others[: (len(others) - 2) // 2]]
     cluster.partition(informed)
     restore(cluster, first, b'{"k0": "lost"}')
     stage.wait(lambda: cluster.current_leader() not in (None, first), 5)
-    assert all(cluster.judge.is_lost(server) for server in informed)
+    assert all(cluster.checker.is_lost(server) for server in informed)
 
 
 def remove_a_founder(stage, first, rng):
     first.raft.remove_server(first.id).result(1)
-    assert stage.wait(lambda: stage.cluster.judge.roster.has_left(first), 5)
+    assert stage.wait(lambda: stage.cluster.checker.roster.has_left(first), 5)
 
 
-def hear_of_the_loss(stage, first, rng):
+def learn_of_the_loss(stage, first, rng):
     lose_a_restore(stage, first, rng)
     stage.cluster.heal()
     assert stage.wait(lambda: not first.is_serving, 15)
 
 
-@pytest.mark.parametrize("loss", [lose_a_restore, hear_of_the_loss], ids=lambda story: story.__name__)
+@pytest.mark.parametrize("loss", [lose_a_restore, learn_of_the_loss], ids=lambda story: story.__name__)
 @pytest.mark.parametrize(("servers", "before"), [(3, []), (5, []), (4, [remove_a_founder])])
-def test_servers_that_are_lost_with_a_restore_are_replaced_before_the_next_one(
-    servers, before, loss, monkeypatch
-):
+def test_servers_lost_with_a_restore_are_replaced_before_the_next_episode(servers, before, loss, monkeypatch):
     with SimCluster(servers, 1, config=QUICK) as cluster:
         fault = Episodes()
         fault.begin(cluster, Random(0))
@@ -92,18 +90,18 @@ def test_servers_that_are_lost_with_a_restore_are_replaced_before_the_next_one(
             monkeypatch.setattr(scripts, "STORIES", {story: 1})
             cluster.scheduler.spawn("story", partial(fault.strike, cluster, Random(0))).join()
 
-        assert cluster.judge.coverage["disk wiped"] == (servers - len(before) - 1) // 2
-        for server in cluster.judge.roster.member_servers():
-            assert server.is_serving and cluster.judge.holds_its_past(server)
+        assert cluster.checker.coverage["disk wiped"] == (servers - len(before) - 1) // 2
+        for server in cluster.checker.roster.member_servers():
+            assert server.is_serving and cluster.checker.holds_its_past(server)
 
 
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("beginning", scripts.BEGINNINGS, ids=lambda story: story.__name__)
-def test_a_cluster_begins_though_servers_die_of_it(beginning, servers):
+def test_cluster_bootstraps_although_servers_crash_during_bootstrap(beginning, servers):
     with SimCluster(servers, 1, config=QUICK) as cluster:
         cluster.scheduler.spawn("story", lambda: beginning(Stage(cluster), Random(0))).join()
 
-        assert cluster.judge.coverage["stopped between a ballot and new entries"]
+        assert cluster.checker.coverage["stopped between a ballot and new entries"]
         assert cluster.leader().raft.barrier(1).result(1)
 
 
@@ -113,21 +111,21 @@ def test_some_seeds_have_episodes_and_no_other_fault():
     assert 30 < kinds.count(["episodes"]) == sum("episodes" in some for some in kinds) < 70
 
 
-def test_a_command_line_that_asks_for_them_gets_what_such_seeds_have():
+def test_selecting_episodes_uses_the_settings_of_episode_seeds():
     asked = Options(faults=("episodes",))
 
     assert asked.scenario(2) == draw_scenario(2)
     assert asked.scenario(1).faults == draw_scenario(2).faults != draw_scenario(1).faults
 
 
-def test_they_are_refused_beside_another_fault():
+def test_episodes_combined_with_another_fault_are_rejected():
     with pytest.raises(ConfigError, match="'episodes' cannot be combined with other faults"):
         SimCluster(3, 1, faults=[Crash(), Episodes()])
     with pytest.raises(ConfigError, match="Run it separately"):
         Options(faults=("episodes", "crash")).scenario(1)
 
 
-def test_a_program_may_put_a_fault_beside_those_of_any_seed():
+def test_application_may_add_a_fault_to_an_episode_scenario():
     drawn = draw_scenario(2, servers=3, seconds=1.0)
 
     result = run_scenario(replace(drawn, faults=(*drawn.faults, FaultSpec("crash", 0.2, 0.1))))
@@ -136,11 +134,11 @@ def test_a_program_may_put_a_fault_beside_those_of_any_seed():
     assert {number for number, _ in result.strikes} == {1}
 
 
-def test_a_command_line_that_names_other_faults_gets_none_of_their_settings():
+def test_selecting_other_faults_does_not_use_episode_settings():
     assert Options(faults=("crash",)).scenario(2).clients == draw_scenario(2, episodes=0).clients
 
 
-def test_the_fault_may_be_used_again_after_a_run_that_ended_in_the_middle_of_one():
+def test_fault_is_reusable_after_a_run_that_stopped_mid_episode():
     fault = Episodes(0.03, 0.001)
     with SimCluster(3, 1, config=QUICK, faults=[fault]) as cluster:
         cluster.run_until(lambda: cluster.clients_wait)
@@ -168,7 +166,7 @@ def test_servers_with_long_timeouts_are_given_more_time():
     assert waited[0] > 100
 
 
-def test_clients_begin_nothing_while_they_wait():
+def test_clients_start_no_operations_while_paused():
     with SimCluster(3, 1, config=QUICK) as cluster:
         cluster.clients_wait = True
         cluster.client(rate=50)
@@ -180,7 +178,7 @@ def test_clients_begin_nothing_while_they_wait():
         assert cluster.history
 
 
-def test_a_run_of_them_is_the_same_each_time():
+def test_episode_run_is_deterministic():
     scenario = draw_scenario(2, seconds=1.0)
     first, second = run_scenario(scenario), run_scenario(scenario)
 
@@ -188,11 +186,11 @@ def test_a_run_of_them_is_the_same_each_time():
     assert (first.failure, first.digest) == (None, second.digest)
 
 
-# -- who can elect -----------------------------------------------------------------------------------
+# -- which servers can elect a leader --
 
 
 def holding(*configurations, commit=0, newborn=None):
-    """A server whose log is these configurations; capitals are voters."""
+    """Return a server whose log consists of the given configurations. Uppercase letters are voters."""
     seen = Seen()
     for index, ids in enumerate(configurations, 1):
         servers = [
@@ -214,31 +212,33 @@ def holding(*configurations, commit=0, newborn=None):
         pytest.param({"A": holding("ABc"), "C": holding("ABc")}, False, id="one has no vote"),
         pytest.param({"B": holding("AB"), "C": holding("AB", "ABC")}, True, id="only the new voter knows"),
         pytest.param(
-            {"B": holding("ABC", "ABCD"), "C": holding("ABC")}, False, id="the longer log needs more"
+            {"B": holding("ABC", "ABCD"), "C": holding("ABC")}, False, id="longer log needs a larger quorum"
         ),
         pytest.param(
-            {"A": holding("AB", "B", commit=1), "B": holding("AB")}, True, id="the removed one stands"
+            {"A": holding("AB", "B", commit=1), "B": holding("AB")}, True, id="removed server campaigns"
         ),
-        pytest.param({"A": holding("AB", "B", commit=2), "B": holding("AB")}, False, id="... until it knows"),
         pytest.param(
-            {"A": holding("ABC"), "B": holding("ABC", newborn=Newborn(1, 5))}, False, id="a wiped one"
+            {"A": holding("AB", "B", commit=2), "B": holding("AB")}, False, id="removal is committed"
+        ),
+        pytest.param(
+            {"A": holding("ABC"), "B": holding("ABC", newborn=Newborn(1, 5))}, False, id="wiped server"
         ),
         pytest.param(
             {"A": holding("ABC"), "B": holding(newborn=Newborn(1, 1, LogPosition(1, 1)))},
             True,
-            id="a new one",
+            id="new server",
         ),
     ],
 )
-def test_who_can_elect(servers, can):
+def test_can_elect_requires_an_electable_candidate(servers, can):
     assert can_elect(servers) is can
 
 
-# -- with a library that is broken ---------------------------------------------------------------------
+# -- injected bugs --
 
 
 @replaces_a_part
-def test_a_majority_without_a_leader_is_noticed(monkeypatch):
+def test_quorum_without_a_leader_is_detected(monkeypatch):
     def story(stage, first):
         monkeypatch.setattr(candidate, "is_elected", lambda members, votes: len(votes) == len(members.voters))
         stage.lose(first, Loss.KILLED)
@@ -248,7 +248,7 @@ def test_a_majority_without_a_leader_is_noticed(monkeypatch):
         play(story)
 
 
-def test_a_minority_need_not_have_one():
+def test_minority_is_not_required_to_have_a_leader():
     found = []
 
     def story(stage, first):
@@ -262,7 +262,7 @@ def test_a_minority_need_not_have_one():
 
 
 @replaces_a_part
-def test_a_leader_that_goes_for_an_old_message_is_noticed(monkeypatch):
+def test_leader_deposed_by_a_stale_message_is_detected(monkeypatch):
     def story(stage, first):
         for _ in range(4):
             stage.aftermath.check_leader(stage.well).raft.leadership_transfer().result(1)
@@ -274,7 +274,7 @@ def test_a_leader_that_goes_for_an_old_message_is_noticed(monkeypatch):
 
 
 @replaces_a_part
-def test_a_question_that_a_deposed_leader_forgets_is_noticed(monkeypatch):
+def test_request_forgotten_by_a_deposed_leader_is_detected(monkeypatch):
     monkeypatch.setattr(MembershipChanges, "end", lambda changes, make_error: None)
 
     def story(stage, first):
@@ -288,7 +288,7 @@ def test_a_question_that_a_deposed_leader_forgets_is_noticed(monkeypatch):
 
 
 @replaces_a_part
-def test_a_member_that_is_left_behind_is_noticed(monkeypatch):
+def test_member_that_never_catches_up_is_detected(monkeypatch):
     def story(stage, first):
         away = stage.followers(first)[0]
         stage.lose(away, Loss.KILLED)
@@ -303,7 +303,7 @@ def test_a_member_that_is_left_behind_is_noticed(monkeypatch):
 
 
 @replaces_a_part
-def test_a_start_that_waits_for_a_leader_to_finish_its_work_is_noticed(monkeypatch):
+def test_restart_that_needs_a_leader_to_finish_catch_up_is_detected(monkeypatch):
     monkeypatch.setattr(node, "grow_up", lambda context: None)
 
     def story(stage, first):
@@ -318,7 +318,7 @@ def test_a_start_that_waits_for_a_leader_to_finish_its_work_is_noticed(monkeypat
 
 
 @replaces_a_part
-def test_a_start_from_an_older_snapshot_is_noticed(monkeypatch):
+def test_restart_from_an_older_snapshot_is_detected(monkeypatch):
     with SimCluster(1, 1, config=replace(QUICK, trailing_logs=100)) as cluster:
         raft = cluster.leader().raft
         raft.barrier(1).result(1)
@@ -330,7 +330,7 @@ def test_a_start_from_an_older_snapshot_is_noticed(monkeypatch):
 
 
 @replaces_a_part
-def test_a_term_that_is_begun_without_pre_votes_is_noticed(monkeypatch):
+def test_term_started_without_pre_votes_is_detected(monkeypatch):
     with SimCluster(3, 1, config=QUICK) as cluster:
         alone = cluster.leader()
         monkeypatch.setattr(candidate, "is_elected", lambda members, votes: True)
@@ -343,7 +343,7 @@ def test_a_term_that_is_begun_without_pre_votes_is_noticed(monkeypatch):
 
 
 @replaces_a_part
-def test_a_candidate_that_only_says_it_was_sent_is_noticed(monkeypatch):
+def test_candidate_that_falsely_claims_a_transfer_is_detected(monkeypatch):
     make = candidate.Candidate.__init__
     monkeypatch.setattr(candidate.Candidate, "__init__", lambda self, context: make(self, context, True))
     noticed = pytest.raises(Violation, match="claimed a leadership transfer in term 2 but received no")

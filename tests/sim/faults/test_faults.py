@@ -1,4 +1,4 @@
-"""Every fault does what its name says, bad input is refused, and disks that lie are caught."""
+"""Tests for the effect of each fault, the validation of its arguments, and the detection of lost writes."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def start():
 
 
 def happened(cluster, word):
-    """The notes of the run that have ``word`` in them, each as text."""
+    """Return the text of each scheduler event that contains ``word``."""
     texts = [" ".join(map(str, event[2:])) for event in cluster.scheduler.events]
     return [text for text in texts if word in text]
 
 
 def unreachable(cluster):
-    """The pairs of servers of which the first cannot reach the second."""
+    """Return the pairs of servers in which the first cannot reach the second."""
     servers = cluster.servers.values()
     return {
         (a.id, b.id)
@@ -70,7 +70,7 @@ def unreachable(cluster):
 
 
 def strike(fault, cluster):
-    """The fault strikes now."""
+    """Inject the fault immediately."""
     fault.begin(cluster, random.Random(1))
     fault.strike(cluster, random.Random(1))
 
@@ -80,14 +80,14 @@ def relent(fault, cluster):
 
 
 def quiet(kind):
-    """A fault whose strikes are the test's own."""
+    """Return a fault that is injected only when the test triggers it."""
     return kind(every=1e6, lasting=1e6)
 
 
-# -- networks ----------------------------------------------------------------------------------------
+# -- networks --
 
 
-def test_a_bridge_keeps_two_halves_apart_and_reaches_both(start):
+def test_bridge_partition_separates_two_halves_and_reaches_both(start):
     cluster, fault = start(servers=5), quiet(BridgePartition)
 
     strike(fault, cluster)
@@ -100,7 +100,7 @@ def test_a_bridge_keeps_two_halves_apart_and_reaches_both(start):
     assert not unreachable(cluster)
 
 
-def test_a_half_deaf_leader_loses_one_direction(start):
+def test_one_way_partition_blocks_one_direction_of_the_leader(start):
     cluster, fault = start(servers=3), quiet(HalfDeafLeader)
     leader = cluster.leader()
 
@@ -113,7 +113,7 @@ def test_a_half_deaf_leader_loses_one_direction(start):
     assert not unreachable(cluster)
 
 
-def test_a_flapping_partition_comes_and_goes(start):
+def test_flapping_partition_is_injected_and_healed_repeatedly(start):
     cluster, fault = start(servers=3), quiet(FlappingPartition)
     seen = []
 
@@ -129,7 +129,7 @@ def test_a_flapping_partition_comes_and_goes(start):
     assert not unreachable(cluster)
 
 
-def test_the_end_of_one_cut_leaves_those_of_others(start):
+def test_healing_one_partition_leaves_the_others_in_place(start):
     cluster = start(servers=3)
     cluster.network.cut("mine", [("n1:7000", "n2:7000")])
     cluster.network.cut("yours", [("n2:7000", "n3:7000")])
@@ -139,10 +139,10 @@ def test_the_end_of_one_cut_leaves_those_of_others(start):
     assert unreachable(cluster) == {("n2", "n3")}
 
 
-# -- processes ---------------------------------------------------------------------------------------
+# -- processes --
 
 
-def test_a_restart_storm_kills_one_server_over_and_over(start):
+def test_restart_storm_crashes_one_server_repeatedly(start):
     cluster, fault = start(), quiet(RestartStorm)
     cluster.leader()
 
@@ -167,22 +167,22 @@ def test_a_slow_restart_boots_on_a_slow_disk(start):
     cluster.check()
 
 
-def test_when_all_freeze_nothing_is_committed_until_they_thaw(start):
+def test_nothing_is_committed_while_all_servers_are_paused(start):
     cluster, fault = start(), quiet(FreezeAll)
     cluster.leader()
     strike(fault, cluster)
-    before = len(cluster.judge.committed)
+    before = len(cluster.checker.committed)
 
     cluster.run(3)
-    assert len(cluster.judge.committed) == before
+    assert len(cluster.checker.committed) == before
 
     relent(fault, cluster)
     cluster.run(3)
-    assert len(cluster.judge.committed) > before
+    assert len(cluster.checker.committed) > before
     cluster.check()
 
 
-def test_a_thread_is_held_after_it_has_read_a_clock(start):
+def test_thread_is_paused_after_reading_the_clock(start):
     cluster, fault = start(), quiet(HeldAfterClockRead)
     cluster.leader()
     strike(fault, cluster)
@@ -207,7 +207,7 @@ def test_a_thread_is_held_after_it_has_read_a_clock(start):
     cluster.check()
 
 
-# -- disks -------------------------------------------------------------------------------------------
+# -- disks --
 
 
 def filled_disk():
@@ -218,7 +218,7 @@ def filled_disk():
 
 
 @pytest.mark.parametrize("damage", ["misdirect_write", "lose_write", "flip_bit"])
-def test_a_damaged_record_is_never_taken_for_an_entry(damage):
+def test_corrupt_record_is_never_returned_as_an_entry(damage):
     disk, store = filled_disk()
 
     index = getattr(disk, damage)(3)
@@ -229,7 +229,7 @@ def test_a_damaged_record_is_never_taken_for_an_entry(damage):
     assert store.get_log(2).index == 2
 
 
-def test_a_truncated_store_is_refused_and_an_emptied_one_opens():
+def test_truncated_store_is_rejected_and_a_wiped_store_opens():
     disk, _ = filled_disk()
     disk.is_truncated = True
 
@@ -241,7 +241,7 @@ def test_a_truncated_store_is_refused_and_an_emptied_one_opens():
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_server_with_a_lost_disk_comes_back(start, seed):
+def test_server_recovers_from_a_lost_disk(start, seed):
     cluster, fault = start(seed=seed), quiet(LostDisk)
     cluster.leader()
     cluster.run(1)
@@ -252,12 +252,12 @@ def test_a_server_with_a_lost_disk_comes_back(start, seed):
     relent(fault, cluster)
 
     cluster.check()
-    coverage = cluster.judge.coverage
+    coverage = cluster.checker.coverage
     assert coverage["disk wiped"] - coverage.get("removed server renewed", 0) == 1
 
 
 @pytest.mark.parametrize("kind", EXPERIMENTS)
-def test_a_disk_that_lies_about_what_is_durable_is_caught(start, kind):
+def test_disk_that_loses_synced_writes_is_detected(start, kind):
     cluster = start(kind(every=2.0, lasting=0.2))
 
     with pytest.raises(Violation, match="I8|I9|I7|I6"):
@@ -265,7 +265,7 @@ def test_a_disk_that_lies_about_what_is_durable_is_caught(start, kind):
 
 
 @pytest.mark.parametrize(("kind", "most"), [(EXPERIMENTS[0], 1), (EXPERIMENTS[1], 100)])
-def test_a_power_loss_undoes_what_was_not_synced(kind, most):
+def test_power_loss_discards_unsynced_writes(kind, most):
     undone = set()
     for seed in range(20):
         disk = SimDisk(Scheduler(seed), "n1")
@@ -280,7 +280,7 @@ def test_a_power_loss_undoes_what_was_not_synced(kind, most):
     assert max(undone) >= min(most, 2)
 
 
-# -- state machines ----------------------------------------------------------------------------------
+# -- state machines --
 
 
 class BatchingKv(BatchingFSM):
@@ -298,7 +298,7 @@ class BatchingKv(BatchingFSM):
 
 
 @pytest.mark.parametrize("fsm", [KvFsm, BatchingKv])
-def test_a_state_machine_that_raises_answers_its_client_and_the_servers_go_on(start, fsm):
+def test_fsm_error_reaches_the_client_and_the_servers_keep_running(start, fsm):
     cluster = start(quiet(RaisingFsm), clients=0, fsm=fsm)
     cluster.leader()
     applied, refused = {}, set()
@@ -318,11 +318,11 @@ def test_a_state_machine_that_raises_answers_its_client_and_the_servers_go_on(st
     state = leader.fsm.kv if fsm is BatchingKv else leader.fsm
     assert {key: state.data[key] for key in state.data if key.startswith("x")} == applied
     assert all(server.is_serving and server.incarnation == 1 for server in cluster.servers.values())
-    cluster.crash(leader)  # so that it applies them all once more
+    cluster.crash(leader)  # The restarted server applies all commands again.
     cluster.check()
 
 
-# -- adversaries -------------------------------------------------------------------------------------
+# -- targeted faults --
 
 
 @pytest.mark.parametrize(
@@ -338,7 +338,7 @@ def test_a_state_machine_that_raises_answers_its_client_and_the_servers_go_on(st
         (StopUnderLoad, 3, "stops under load"),
     ],
 )
-def test_an_adversary_finds_its_moment(start, kind, servers, word):
+def test_targeted_fault_reaches_its_trigger(start, kind, servers, word):
     cluster = start(kind(every=0.5, lasting=6.0), servers=servers, clients=4)
 
     cluster.run(10)
@@ -347,10 +347,10 @@ def test_an_adversary_finds_its_moment(start, kind, servers, word):
     cluster.check()
 
 
-def test_two_logs_come_to_be_and_one_is_replaced(start):
+def test_two_logs_fault_causes_an_uncommitted_suffix_to_be_replaced(start):
     cluster = start(TwoLogs(every=0.5, lasting=20.0), servers=5, clients=4)
 
-    cluster.run_until(lambda: cluster.judge.coverage.get("uncommitted suffix replaced"), 20.0)
+    cluster.run_until(lambda: cluster.checker.coverage.get("uncommitted suffix replaced"), 20.0)
 
     cluster.check()
 
@@ -367,7 +367,7 @@ def test_a_former_leaders_entries_arrive_in_a_later_term(start):
     cluster.check()
 
 
-def test_the_thaw_comes_when_the_next_leader_has_committed(start):
+def test_old_leader_resumes_after_the_next_leader_commits(start):
     cluster, fault = start(clients=4), quiet(ThawAtCommit)
     old = cluster.leader()
     term = old.raft.term
@@ -382,13 +382,13 @@ def test_the_thaw_comes_when_the_next_leader_has_committed(start):
     cluster.check()
 
 
-# -- bad input and the mix -----------------------------------------------------------------------------
+# -- invalid arguments and fault profiles --
 
 
 @pytest.mark.parametrize("what", ["every", "lasting"])
 @pytest.mark.parametrize("seconds", [-1, 0, -0.5, math.nan, math.inf, -math.inf, "3", None, True])
 @pytest.mark.parametrize("kind", [KINDS[0], CrashWithUncommitted])
-def test_rates_that_are_no_seconds_are_refused(kind, what, seconds):
+def test_invalid_interval_or_duration_is_rejected(kind, what, seconds):
     with pytest.raises(
         ConfigError, match=f"{kind.name}: {what} must be a positive number of seconds, got {seconds!r}"
     ):
@@ -396,30 +396,30 @@ def test_rates_that_are_no_seconds_are_refused(kind, what, seconds):
 
 
 @pytest.mark.parametrize("name", ["x", "", "Crash", None])
-def test_an_unknown_name_lists_the_known_ones(name):
+def test_unknown_fault_error_lists_the_known_faults(name):
     with pytest.raises(ConfigError, match=r"unknown fault .*; choose from .*crash.*two logs"):
         by_name(name)
 
 
-def test_every_kind_has_its_name_and_says_what_it_does():
+def test_every_fault_has_a_name_and_a_docstring():
     for kind in (*KINDS, *EXPERIMENTS):
         assert by_name(kind.name) is kind
         assert kind.__doc__
 
 
-def test_an_unknown_profile_lists_the_known_ones():
+def test_unknown_profile_error_lists_the_known_profiles():
     with pytest.raises(ConfigError, match=r"unknown profile 'calm'; choose from crashes, partitions"):
         draw_faults(random.Random(1), "calm")
 
 
-def test_the_mix_draws_every_kind_and_no_experiment():
+def test_default_mix_draws_every_fault_except_the_experimental_ones():
     drawn = {type(fault) for seed in range(300) for fault in draw_faults(random.Random(seed))}
 
     assert drawn == set(KINDS)
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_a_profile_leaves_the_cluster_at_work(start, profile):
+def test_cluster_makes_progress_under_each_profile(start, profile):
     cluster = start(*draw_faults(random.Random(5), profile), servers=5, seed=5, clients=4)
 
     cluster.run(4)

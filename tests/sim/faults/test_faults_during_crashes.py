@@ -1,7 +1,7 @@
-"""A fault goes on when servers die in the middle of its look at one of them.
+"""Tests that a fault keeps running if a server crashes while the fault is inspecting it.
 
-With ``preempt_lines`` a fault's thread can be switched out inside ``raft.state``, and another fault can crash
-that server meanwhile.  Seeds meet this once in many thousands; here it happens once at every place that looks.
+With ``preempt_lines``, a fault's thread can be preempted inside ``raft.state`` while another fault crashes
+that server. Only one seed in many thousands hits this, so these tests force it once at every call site.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from pyraft.testing import SimCluster
 from pyraft.testing.faults.targeted import Adversary
 from pyraft.testing.scenario import KIND_OF
 
-LOOKS = ("state", "term", "last_index", "commit_index", "applied_index")
+INSPECTED_PROPERTIES = ("state", "term", "last_index", "commit_index", "applied_index")
 ADVERSARIES = [kind for kind in KIND_OF.values() if issubclass(kind, Adversary)]
-NEVER_LOOK = ("starve at queue", "crash between steps")
+NEVER_INSPECT = ("starve at queue", "crash between steps")
 
 
-class Deaths:
-    """Crashes every server the first time that a fault looks from some place."""
+class CrashOnInspection:
+    """A hook that crashes every server the first time a fault inspects a server from each call site."""
 
     def __init__(self, cluster):
         self.cluster = cluster
@@ -56,13 +56,13 @@ class Deaths:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ADVERSARIES, ids=lambda kind: kind.name)
-def test_a_fault_survives_the_servers_that_it_looks_at(kind, monkeypatch):
+def test_fault_survives_a_crash_of_the_server_it_inspects(kind, monkeypatch):
     with SimCluster(3, 1, faults=[kind(every=0.01, lasting=2.0)]) as cluster:
-        deaths = Deaths(cluster)
-        for name in LOOKS:
+        deaths = CrashOnInspection(cluster)
+        for name in INSPECTED_PROPERTIES:
             monkeypatch.setattr(Raft, name, deaths.during(getattr(Raft, name)))
         cluster.client(rate=5)
 
-        cluster.run(60)  # raises what a fault's thread dies of
+        cluster.run(60)  # This re-raises any exception from a fault's thread.
 
-        assert deaths.places or kind.name in NEVER_LOOK
+        assert deaths.places or kind.name in NEVER_INSPECT

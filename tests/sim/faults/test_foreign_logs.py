@@ -1,4 +1,4 @@
-"""Servers with another log than the cluster's are added in the simulator: the judge sees that nothing comes of it."""
+"""Tests that a server with a foreign log has no effect on the simulated cluster that it is added to."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ SHORT_LOG = Config(snapshot_threshold=20, snapshot_interval=0.2, trailing_logs=3
 
 @pytest.mark.parametrize("kind", [OtherClustersDisk, DifferingEntry])
 @pytest.mark.parametrize("config", [Config(), SHORT_LOG], ids=["whole log", "compacted log"])
-def test_a_server_with_another_log_is_refused_and_counted(kind, config):
+def test_server_with_a_foreign_log_is_rejected_and_counted(kind, config):
     with SimCluster(3, 2, config=config, faults=[kind(0.3, 0.7)]) as cluster:
         cluster.client(rate=20)
         cluster.run(4)
         counted = sum(server.raft.metrics()["foreign_logs_total"] for server in cluster.servers.values())
-        cluster.check()  # which restarts them
+        cluster.check()  # This restarts the servers, which resets their metrics.
 
         assert counted
-        assert cluster.judge.coverage["another log refused"] > 5
+        assert cluster.checker.coverage["another log refused"] > 5
 
 
-def test_a_leader_whose_old_entry_differs_leads_no_more_and_holds_nobody_up():
+def test_leader_with_a_diverged_entry_steps_down_and_blocks_no_other_server():
     with SimCluster(3, 5) as cluster:
         cluster.client(rate=20)
         cluster.run(3)
         odd = cluster.leader()
-        logs = list(cluster.judge.committed[1:])
+        logs = list(cluster.checker.committed[1:])
         old = logs[4]
         logs[4] = Log(old.index, old.term, old.type, old.data[:-1] + b"!", old.extensions, old.appended_at)
 
@@ -46,13 +46,13 @@ def test_a_leader_whose_old_entry_differs_leads_no_more_and_holds_nobody_up():
 
         assert cluster.leader() is not odd
         assert len(cluster.history) > answered + 20
-        assert cluster.judge.coverage["another log refused"]
+        assert cluster.checker.coverage["another log refused"]
 
 
 @pytest.mark.parametrize(
     ("prev", "count", "is_right"), [(0, 1, True), (1, 2, True), (2, 2, False), (4, 1, False)]
 )
-def test_what_both_logs_hold_may_be_agreed_on(prev, count, is_right):
+def test_foreign_server_may_accept_only_the_common_prefix(prev, count, is_right):
     broken = []
     watch = StrangerWatch(lambda number, text: broken.append(number), lambda situation: None)
     watch.comes("n7", same=3)
@@ -67,8 +67,8 @@ def test_what_both_logs_hold_may_be_agreed_on(prev, count, is_right):
 
 
 @pytest.mark.parametrize(("marks", "is_right"), [((1, 2, 3), True), ((1, 2, 4), False), ((), False)])
-def test_a_heartbeat_names_the_log_as_it_was_when_the_leader_began_to_send_them(marks, is_right):
-    """The disk may have been changed since, for one that differs behind that."""
+def test_heartbeat_checksums_describe_the_log_when_heartbeats_started(marks, is_right):
+    """The disk may since have been replaced by one whose log diverges after that point."""
     broken = []
     watch = StrangerWatch(lambda number, text: broken.append(number), lambda situation: None)
     watch.comes("n7", same=3)

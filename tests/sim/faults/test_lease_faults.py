@@ -1,4 +1,4 @@
-"""Leaders that answer reads by their lease: each way round a promise finds the bug that it is about."""
+"""Tests for lease reads: each fault that attacks the read lease detects the bug that it targets."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout
 
 
 def forget_at_a_restart(monkeypatch):
-    """As a server does that keeps whom it heard in memory only."""
+    """Make servers forget their lease grant at a restart, as if it were kept only in memory."""
     begin = Promise.__init__
 
     def forgetful(promise, runtime, state):
@@ -40,18 +40,18 @@ def vote_for_itself(monkeypatch):
     monkeypatch.setattr(candidate, "begin_electing", lambda node, id: True)
 
 
-def count_by_a_clock_that_sleeps(monkeypatch):
+def use_clock_that_stops_in_suspend(monkeypatch):
     monkeypatch.setattr(SimRuntime, "through_sleep", SimRuntime.now)
 
 
-def hear_whoever_was_told_to_stand(monkeypatch):
-    """As without promises, and with a lease that a handover does not end."""
+def accept_any_transfer_candidate(monkeypatch):
+    """Ignore lease grants in elections, and keep the lease valid during a leadership transfer."""
     monkeypatch.setattr(Transfers, "_are_voters_free", lambda transfers, target: True)
     monkeypatch.setattr(read_lease, "is_free_to_elect", lambda node, id: True)
     monkeypatch.setattr(Promise, "begin_electing", lambda promise, id: True)
 
 
-def ask_only_afterwards_whether_the_index_counts(monkeypatch):
+def validate_read_index_too_late(monkeypatch):
     def index_by_lease(node):
         leadership = node.leadership
         if leadership is None:
@@ -68,13 +68,13 @@ def ask_only_afterwards_whether_the_index_counts(monkeypatch):
     [
         (RestartedVoters, forget_at_a_restart),
         (StandsByItself, vote_for_itself),
-        (SleepingLeader, count_by_a_clock_that_sleeps),
-        (LateTransfer, hear_whoever_was_told_to_stand),
-        (HeldReaders, ask_only_afterwards_whether_the_index_counts),
+        (SleepingLeader, use_clock_that_stops_in_suspend),
+        (LateTransfer, accept_any_transfer_candidate),
+        (HeldReaders, validate_read_index_too_late),
     ],
     ids=lambda one: getattr(one, "name", ""),
 )
-def test_each_way_round_a_promise_is_found(trap, bug, monkeypatch):
+def test_each_lease_fault_detects_its_bug(trap, bug, monkeypatch):
     bug(monkeypatch)
     with (
         SimCluster(3, 1, config=QUICK, faults=[trap(0.5, 8.0)]) as cluster,
@@ -84,7 +84,7 @@ def test_each_way_round_a_promise_is_found(trap, bug, monkeypatch):
         cluster.run(4.0)
 
 
-def test_a_leader_with_a_lease_asks_nobody():
+def test_lease_read_sends_no_requests():
     with SimCluster(3, 1, config=QUICK) as cluster:
         leader = cluster.leader()
         cluster.run(0.5)
@@ -99,8 +99,8 @@ def test_a_leader_with_a_lease_asks_nobody():
         assert not leader.raft.read_index(0.1).done()
 
 
-def test_a_cluster_of_five_hands_over_and_reads_go_on():
-    """The voters give their promises back first; the next leader asks for new ones."""
+def test_reads_continue_after_a_leadership_transfer_among_five_servers():
+    """The voters are released from their lease grants first, and the next leader requests new grants."""
     with SimCluster(5, 1, config=QUICK) as cluster:
         leader = cluster.leader()
         cluster.run(0.5)
@@ -113,8 +113,8 @@ def test_a_cluster_of_five_hands_over_and_reads_go_on():
         assert cluster.leader().raft.read_index().done()
 
 
-def test_the_clock_of_a_sleeping_leader_never_goes_back():
-    """Not even if other faults wake it for a moment meanwhile, and let it run faster."""
+def test_clock_of_a_suspended_leader_is_monotonic():
+    """This holds even if other faults briefly resume the leader and speed up its clock."""
     with SimCluster(3, 1, config=QUICK, faults=[SleepingLeader(0.5, 8.0)]) as cluster:
         servers = cluster.servers.values()
         cluster.run_until(lambda: any([server.is_frozen for server in servers]), timeout=4.0)
