@@ -1,4 +1,4 @@
-"""The same seed gives the same run: in one process, in another, under another hash seed."""
+"""Tests that a seed produces the same run within a process, across processes and across hash seeds."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from pyraft.testing import SimCluster, draw_faults
 
 PROGRAM = """
-from tests.sim.test_determinism import digest, trace
+from tests.sim.engine.test_determinism import digest, trace
 print(digest({seed}))
 for event in trace({seed}):
     print(event)
@@ -30,7 +30,7 @@ def digest(seed):
 
 
 def trace(seed):
-    """Everything that happens, each time with the digest of all that was decided before."""
+    """Return every event of a run, each with the digest of all earlier scheduling decisions."""
     from random import Random
 
     events = []
@@ -38,11 +38,11 @@ def trace(seed):
         scheduler = cluster.scheduler
         note = scheduler.note
 
-        def write_down(*event):
+        def record(*event):
             events.append((scheduler.steps, scheduler.time, scheduler.current.name, scheduler.digest, *event))
             note(*event)
 
-        scheduler.note = write_down
+        scheduler.note = record
         cluster.client(20)
         cluster.run(3)
     return events
@@ -56,15 +56,16 @@ def test_two_runs_in_one_process_have_the_same_trace():
     events = trace(11)
 
     assert len(events) > 10
-    assert list(map(str, trace(11))) == list(map(str, events))  # step by step, to see where they part
+    # Compared event by event, so that a failure shows where the runs diverge.
+    assert list(map(str, trace(11))) == list(map(str, events))
 
 
-def test_other_seeds_give_other_runs():
+def test_different_seeds_produce_different_runs():
     assert digest(11) != digest(12)
 
 
 def test_runs_under_two_hash_seeds_are_equal():
-    said = []
+    outputs = []
     for hash_seed in ("1", "2"):
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM.format(seed=13)],
@@ -75,6 +76,6 @@ def test_runs_under_two_hash_seeds_are_equal():
             timeout=100,
         )
         assert done.returncode == 0, done.stderr
-        said.append(done.stdout)
+        outputs.append(done.stdout)
 
-    assert said[0] == said[1]
+    assert outputs[0] == outputs[1]

@@ -1,4 +1,4 @@
-"""Real time, threads and chance inside a simulation are refused, and what hangs is reported."""
+"""Tests that a simulation rejects real clocks, threads and randomness, and reports tasks that hang."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ OUTSIDE = queue.SimpleQueue(), queue.Queue(), threading.Lock(), threading.Event(
 
 
 def run(work):
-    """Let one task do ``work``."""
+    """Run ``work`` in a single simulated task."""
     scheduler = Scheduler(1)
     scheduler.spawn("worker", work)
     scheduler.sleep(1.0)
     assert not scheduler.tasks()
 
 
-MISUSES = {
+FORBIDDEN_CALLS = {
     "time.time": (lambda: time.time(), "log.appended_at"),
     "time.time_ns": (lambda: time.time_ns(), "log.appended_at"),
     "time.monotonic": (lambda: time.monotonic(), "Runtime.now()"),
@@ -61,9 +61,9 @@ MISUSES = {
 }
 
 
-@pytest.mark.parametrize("name", MISUSES)
-def test_a_simulated_thread_is_told_what_it_must_not_do(name):
-    misuse, advice = MISUSES[name]
+@pytest.mark.parametrize("name", FORBIDDEN_CALLS)
+def test_forbidden_call_raises_an_error_with_its_location_and_advice(name):
+    misuse, advice = FORBIDDEN_CALLS[name]
     line = misuse.__code__.co_firstlineno
 
     with pytest.raises(SimulationError) as caught:
@@ -76,7 +76,7 @@ def test_a_simulated_thread_is_told_what_it_must_not_do(name):
     assert advice in text
 
 
-def test_it_is_refused_even_where_the_code_catches_every_exception():
+def test_forbidden_call_is_reported_even_if_the_task_catches_every_exception():
     def swallow():
         try:
             time.sleep(0)
@@ -88,7 +88,7 @@ def test_it_is_refused_even_where_the_code_catches_every_exception():
 
 
 @pytest.mark.parametrize("misuse", [time.time, monotonic, random.random, ThreadRuntime().now])
-def test_a_state_machine_must_not_use_them(misuse):
+def test_state_machine_cannot_use_real_time_or_randomness(misuse):
     calls = {
         time.time: lambda: time.time(),
         monotonic: lambda: monotonic(),
@@ -109,22 +109,22 @@ def test_a_state_machine_must_not_use_them(misuse):
     assert "inside a simulation" in str(caught.value)
 
 
-def test_what_needs_them_for_itself_may_use_them(tmp_path, monkeypatch):
-    def innocent():
+def test_logging_imports_and_deterministic_calls_are_allowed(tmp_path, monkeypatch):
+    def allowed_calls():
         logging.getLogger("tests.sim").warning("with a time of its own: %s", 1)
         random.Random(7).random()
         time.localtime(0)
         time.gmtime(0)
         OUTSIDE[0].put(1)
-        datetime.now(UTC)  # cannot be seen
+        datetime.now(UTC)  # the guard cannot intercept this call
         importlib.import_module("fresh_with_a_lock")
 
     (tmp_path / "fresh_with_a_lock.py").write_text("import threading\nlock = threading.Lock()\n")
     monkeypatch.syspath_prepend(tmp_path)
-    run(innocent)
+    run(allowed_calls)
 
 
-def test_other_threads_of_the_process_do_not_notice():
+def test_guard_does_not_affect_other_threads_of_the_process():
     found = []
 
     def work():
@@ -155,8 +155,8 @@ def test_other_threads_of_the_process_do_not_notice():
     thread = threading.Thread(target=wait_and_work)
     thread.start()
 
-    class Patient:
-        """Blocks the simulation until the real thread is through, where no guard looks."""
+    class BusyWaiter:
+        """A task that blocks the simulation, without any guarded call, until the real thread has finished."""
 
         def __init__(self):
             self.flags = begin.set, ended.is_set
@@ -166,12 +166,12 @@ def test_other_threads_of_the_process_do_not_notice():
             while not self.flags[1]():
                 os.sched_yield()
 
-    run(Patient())
+    run(BusyWaiter())
     thread.join()
     assert found == [True] * 5
 
 
-def test_nothing_is_guarded_outside_of_a_run():
+def test_guard_is_removed_outside_a_run():
     before = time.time, threading.Lock, threading.Thread.start, random.random, monotonic
     cluster = SimCluster(servers=1, seed=1, fsm=KvFsm)
     cluster.run(1)
@@ -183,16 +183,16 @@ def test_nothing_is_guarded_outside_of_a_run():
     cluster.close()
 
 
-def test_a_stand_in_that_a_test_put_there_stays(monkeypatch):
+def test_guard_leaves_a_monkeypatched_function_in_place(monkeypatch):
     monkeypatch.setattr(time, "time", lambda: 7.0)
-    said = []
+    results = []
 
-    run(lambda: said.append(time.time()))
+    run(lambda: results.append(time.time()))
 
-    assert said == [7.0]
+    assert results == [7.0]
 
 
-# -- what the guards cannot see ------------------------------------------------------------------
+# -- Hangs that the guard cannot intercept ---------------------------------------------------------
 
 
 def hang(work):
@@ -207,20 +207,20 @@ def hang(work):
     return str(caught.value)
 
 
-def loop_for_ever():
+def loop_forever():
     while True:
         pass
 
 
-def test_a_task_that_loops_without_end_is_reported():
+def test_task_in_an_infinite_loop_is_reported():
     before = threading.active_count()
 
-    text = hang(loop_for_ever)
+    text = hang(loop_forever)
 
     assert (
         "blocked outside the simulation's control: hanging has not taken a step for 0.2 real seconds" in text
     )
-    assert "in loop_for_ever" in text
+    assert "in loop_forever" in text
     assert "--- bystander (waiting)" in text
     for thread in threading.enumerate():
         if thread.name == "pyraft-sim-worker" and threading.active_count() > before + 2:
@@ -228,30 +228,30 @@ def test_a_task_that_loops_without_end_is_reported():
     assert threading.active_count() <= before + 2
 
 
-def test_a_task_that_waits_for_a_real_lock_is_reported():
+def test_task_blocked_on_a_real_lock_is_reported():
     lock = threading.Lock()
     lock.acquire()
 
-    def wait_for_it():
+    def wait_for_lock():
         with lock:
             pass
 
-    assert "in wait_for_it" in hang(wait_for_it)
+    assert "in wait_for_lock" in hang(wait_for_lock)
     lock.release()
 
 
-def test_a_cluster_with_a_state_machine_that_hangs_says_so_and_can_be_closed():
+def test_hanging_state_machine_is_reported_and_the_cluster_can_be_closed():
     class Endless(KvFsm):
         def apply(self, log):
-            loop_for_ever()
+            loop_forever()
 
     with SimCluster(servers=1, seed=1, fsm=Endless) as cluster:
         cluster.scheduler.patience = 0.3
-        with pytest.raises(SimulationError, match=r"(?s)-fsm.*has not taken a step.*in loop_for_ever"):
+        with pytest.raises(SimulationError, match=r"(?s)-fsm.*has not taken a step.*in loop_forever"):
             cluster.apply(encode_command("x", ("put", "1")))
 
 
-def test_ctrl_c_ends_a_run_at_its_next_step():
+def test_ctrl_c_stops_a_run_at_its_next_step():
     scheduler = Scheduler(1)
 
     def work():
@@ -265,14 +265,14 @@ def test_ctrl_c_ends_a_run_at_its_next_step():
     scheduler.kill(scheduler.world)
 
 
-def test_ctrl_c_waits_for_a_task_that_is_slow_to_give_way():
+def test_ctrl_c_waits_for_a_task_that_is_slow_to_yield():
     class Driver(SimTask):
         @property
         def turns(self):
             return 0
 
         @turns.setter
-        def turns(self, count):  # the task stands between two lines of its hand-over
+        def turns(self, count):  # delays the task midway through passing on the run token
             if interrupted:
                 select.select([], [], [], 0.3)
 
@@ -293,7 +293,7 @@ def test_ctrl_c_waits_for_a_task_that_is_slow_to_give_way():
     assert not scheduler.tasks()
 
 
-def test_a_stranger_must_not_use_the_simulation():
+def test_using_the_simulation_from_an_unknown_thread_raises():
     cluster = SimCluster(servers=1, seed=1)
     errors = []
 
@@ -311,8 +311,8 @@ def test_a_stranger_must_not_use_the_simulation():
     assert "the simulation was used from an unknown thread" in errors[0]
 
 
-def test_many_clusters_do_not_pile_up_threads_or_memory():
-    def live(seed):
+def test_repeated_clusters_do_not_leak_threads_or_tasks():
+    def run_cluster(seed):
         with SimCluster(servers=2, seed=seed) as cluster:
             cluster.client()
             cluster.run(0.2)
@@ -321,16 +321,16 @@ def test_many_clusters_do_not_pile_up_threads_or_memory():
         gc.collect()
         return sum(isinstance(thing, SimTask) for thing in gc.get_objects())
 
-    live(0)
+    run_cluster(0)
     threads, objects = threading.active_count(), tasks()
     for seed in range(1, 20):
-        live(seed)
+        run_cluster(seed)
 
     assert threading.active_count() <= threads + 3
     assert tasks() <= objects + 3
 
 
-def test_a_server_that_was_frozen_while_it_was_down_starts():
+def test_server_that_was_paused_while_down_can_restart():
     with SimCluster(3, 1) as cluster:
         server = cluster.leader()
         cluster.crash(server)

@@ -1,4 +1,4 @@
-"""The simulated disk keeps a store's promises, and breaks them only where a real one would."""
+"""Tests that the simulated disk meets the log store contract and fails only as a real disk would."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def entries(first, last, term=1):
     return [Log(index, term, data=b"x") for index in range(first, last + 1)]
 
 
-def test_it_keeps_the_promises_of_a_store(scheduler, tmp_path):
+def test_sim_store_meets_the_log_store_contract(scheduler, tmp_path):
     disks = {}
 
     def reopen(path):
@@ -38,7 +38,7 @@ def test_it_keeps_the_promises_of_a_store(scheduler, tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_power_cut_leaves_a_commit_in_flight_whole_or_not_at_all(seed):
+def test_commit_in_flight_is_atomic_under_power_loss(seed):
     scheduler = Scheduler(seed)
     disk = SimDisk(scheduler, "n1")
     runtime = SimRuntime(scheduler, Group("n1"))
@@ -66,7 +66,7 @@ def test_a_power_cut_leaves_a_commit_in_flight_whole_or_not_at_all(seed):
         store.last_index()
 
 
-def test_a_full_disk_stores_nothing_and_the_handle_refuses_every_later_write(scheduler):
+def test_full_disk_stores_nothing_and_writes_fail_until_the_store_is_reopened(scheduler):
     disk = SimDisk(scheduler, "n1")
     store = open_store(scheduler, disk)
     disk.is_full = True
@@ -82,7 +82,7 @@ def test_a_full_disk_stores_nothing_and_the_handle_refuses_every_later_write(sch
     assert disk.last_index == 2
 
 
-def test_after_an_io_error_nobody_knows_and_only_reopening_helps(scheduler):
+def test_write_that_fails_with_an_io_error_may_or_may_not_be_stored(scheduler):
     landed = set()
     for seed in range(10):
         disk = SimDisk(Scheduler(seed), "n1")
@@ -96,7 +96,7 @@ def test_after_an_io_error_nobody_knows_and_only_reopening_helps(scheduler):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_flipped_bit_is_met_when_the_record_is_read(seed):
+def test_flipped_bit_is_detected_when_the_record_is_read(seed):
     disk = SimDisk(Scheduler(seed), "n1")
     store = SimStore(disk, SimRuntime(disk._scheduler, Group("n1")))
     store.store_logs(entries(1, 3))

@@ -1,4 +1,4 @@
-"""Tasks on greenlets do what they do on threads, also when something goes wrong."""
+"""Tests that tasks behave the same on greenlets as on threads, including when they fail."""
 
 from __future__ import annotations
 
@@ -14,14 +14,16 @@ from pyraft.testing.scenario import Scenario, run_scenario
 from pyraft.testing.sim.tasks import SimulationError
 from pyraft.testing.sim_kv import encode_command
 
-pytestmark = pytest.mark.skipif(sys.gettrace() is not None, reason="under a tracer tasks have threads")
+pytestmark = pytest.mark.skipif(
+    sys.gettrace() is not None, reason="tasks run on threads while a tracer is active"
+)
 
 
 def real_threads(cluster):
     return len({task.ident for task in cluster.scheduler.tasks()})
 
 
-def test_the_tasks_of_a_cluster_share_a_thread_that_ends_with_it():
+def test_tasks_share_one_thread_that_exits_when_the_cluster_closes():
     with SimCluster(3, 1) as cluster:
         cluster.leader()
         (ident,) = {task.ident for task in cluster.scheduler.tasks()}
@@ -32,7 +34,7 @@ def test_the_tasks_of_a_cluster_share_a_thread_that_ends_with_it():
 
 
 @pytest.mark.parametrize("preempt_lines", [0.0, 0.03])
-def test_without_the_package_a_run_is_the_same(monkeypatch, preempt_lines):
+def test_run_is_identical_without_the_greenlet_package(monkeypatch, preempt_lines):
     scenario = Scenario(seed=1, servers=3, seconds=1.0, preempt_lines=preempt_lines)
     shared = run_scenario(scenario)
 
@@ -44,7 +46,7 @@ def test_without_the_package_a_run_is_the_same(monkeypatch, preempt_lines):
     assert (shared.failure, shared.digest, shared.steps) == (None, apart.digest, apart.steps)
 
 
-def test_servers_with_a_users_state_machine_share_nothing_that_is_local_to_threads():
+def test_custom_state_machines_do_not_share_thread_local_data():
     local = threading.local()
 
     class Counting(KvFsm):
@@ -60,7 +62,7 @@ def test_servers_with_a_users_state_machine_share_nothing_that_is_local_to_threa
 
 
 @pytest.mark.parametrize("preempt_lines", [0.0, 0.01])
-def test_tasks_that_begin_one_after_the_other_have_the_whole_depth_of_recursion(preempt_lines):
+def test_nested_tasks_each_get_the_full_recursion_limit(preempt_lines):
     def depth(so_far=0):
         try:
             return depth(so_far + 1)
@@ -80,7 +82,7 @@ def test_tasks_that_begin_one_after_the_other_have_the_whole_depth_of_recursion(
     assert depths[0] > sys.getrecursionlimit() - 50
 
 
-def test_two_clusters_take_turns():
+def test_two_clusters_can_run_alternately():
     with SimCluster(3, 1) as one, SimCluster(3, 1) as other:
         for _ in range(5):
             one.run(0.5)
@@ -88,7 +90,7 @@ def test_two_clusters_take_turns():
         assert one.scheduler.digest == other.scheduler.digest
 
 
-def test_real_time_is_refused_in_a_task_and_not_beside_it():
+def test_real_time_is_forbidden_inside_a_task_but_allowed_outside():
     with SimCluster(1, 1) as cluster:
         cluster.scheduler.spawn("user", lambda: time.time())
         assert time.time()
@@ -96,17 +98,17 @@ def test_real_time_is_refused_in_a_task_and_not_beside_it():
             cluster.run(1)
 
 
-def loop_for_ever(lock):
+def loop_forever(lock):
     while True:
         pass
 
 
-def wait_for_it(lock):
+def wait_for_lock(lock):
     lock.acquire()
 
 
-@pytest.mark.parametrize("work", [loop_for_ever, wait_for_it])
-def test_a_task_that_is_stuck_is_shown_with_those_that_wait_and_its_cluster_can_be_closed(work):
+@pytest.mark.parametrize("work", [loop_forever, wait_for_lock])
+def test_stuck_task_is_reported_with_all_stacks_and_the_cluster_can_be_closed(work):
     lock = threading.Lock()
     lock.acquire()
     with SimCluster(3, 1) as cluster:
@@ -125,7 +127,7 @@ def test_a_task_that_is_stuck_is_shown_with_those_that_wait_and_its_cluster_can_
     assert not carrier.is_alive()
 
 
-def test_ctrl_c_ends_a_run_and_leaves_no_task():
+def test_ctrl_c_stops_a_run_and_leaves_no_tasks():
     with SimCluster(3, 1) as cluster:
         cluster.client()
         cluster.scheduler.spawn("user", _thread.interrupt_main)

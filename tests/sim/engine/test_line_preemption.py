@@ -1,4 +1,4 @@
-"""Line preemption finds a race that switches at the runtime's operations cannot show."""
+"""Tests for line preemption, which finds races that switching only at runtime operations cannot expose."""
 
 from __future__ import annotations
 
@@ -58,15 +58,18 @@ def enter_and_leave(times):
 
 
 @pytest.fixture(autouse=True)
-def without_collections():
-    """As in ``SimCluster.run``: the ``__del__`` of what earlier tests left has lines, too."""
+def disable_gc():
+    """Disable garbage collection, as ``SimCluster.run`` does.
+
+    Otherwise the ``__del__`` methods of objects left by earlier tests would add preemptible lines.
+    """
     gc.disable()
     yield
     gc.enable()
 
 
 def production_code(name="count"):
-    """Functions that Python takes for a part of pyraft's own code."""
+    """Return a function from ``SOURCE``, compiled so that it appears to be part of pyraft."""
     file = Path(pyraft.__file__).with_name("imaginary.py")
     scope = {"logging": logging}
     exec(compile(SOURCE, str(file), "exec"), scope)
@@ -74,7 +77,7 @@ def production_code(name="count"):
 
 
 def run(seed, work, preempt_lines, tasks=2):
-    """Let ``tasks`` tasks do ``work`` at once; the digest and the number of steps."""
+    """Run ``work`` in ``tasks`` concurrent tasks, and return the digest and the step count."""
     scheduler = Scheduler(seed, RandomPolicy(), preempt_lines)
     for number in range(tasks):
         scheduler.spawn(f"counter-{number}", work)
@@ -93,17 +96,17 @@ def counts(seeds, preempt_lines):
     return found
 
 
-def test_an_unsynchronised_counter_loses_updates_only_between_lines():
+def test_unsynchronized_counter_loses_updates_only_with_line_preemption():
     assert counts(range(30), 0.0) == [20] * 30
 
     between_lines = counts(range(30), 0.2)
 
     assert sum(count < 20 for count in between_lines) > 5
-    assert between_lines == counts(range(30), 0.2)  # and it does so again
+    assert between_lines == counts(range(30), 0.2)  # the lost updates are reproducible
 
 
 @pytest.mark.parametrize("probability", [0.0005, 0.3, 1.0])
-def test_lines_are_chosen_as_by_one_draw_for_each(probability, monkeypatch):
+def test_preempted_lines_match_one_random_draw_per_line(probability, monkeypatch):
     scheduler = Scheduler(3, preempt_lines=probability)
     begun, chosen = [], []
     monkeypatch.setattr(scheduler.lines, "_stand_aside", lambda: chosen.append(len(begun)))
@@ -117,7 +120,7 @@ def test_lines_are_chosen_as_by_one_draw_for_each(probability, monkeypatch):
     assert chosen
 
 
-def test_code_that_is_not_pyrafts_is_not_interrupted():
+def test_code_outside_pyraft_is_not_preempted():
     def count(state):
         for _ in range(10):
             seen = state["count"]
@@ -129,7 +132,7 @@ def test_code_that_is_not_pyrafts_is_not_interrupted():
         assert state["count"] == 20
 
 
-class Texts(logging.Handler):
+class RecordingHandler(logging.Handler):
     def __init__(self):
         super().__init__()
         self.texts = []
@@ -139,11 +142,11 @@ class Texts(logging.Handler):
 
 
 @pytest.mark.parametrize("adapted", [False, True])
-def test_what_logging_does_is_not_interrupted_and_does_not_change_the_schedule(adapted):
-    """A task that is switched out under a handler's lock would stop all others that log."""
+def test_logging_is_not_preempted_and_does_not_change_the_schedule(adapted):
+    """A task preempted while it holds a handler's lock would block every other task that logs."""
     work = production_code("count_in_logs")
     logger = logging.Logger("quiet")
-    handler = Texts()
+    handler = RecordingHandler()
     logger.addHandler(handler)
     log = logging.LoggerAdapter(logger, {}) if adapted else logger
 
@@ -157,7 +160,7 @@ def test_what_logging_does_is_not_interrupted_and_does_not_change_the_schedule(a
     assert digests(logging.CRITICAL) == with_texts
 
 
-def test_lines_count_again_when_logging_has_raised():
+def test_preemption_resumes_after_logging_raises():
     count, logger = production_code(), logging.Logger("raises")
     logger.addFilter(lambda record: 1 / 0)
 
@@ -169,7 +172,7 @@ def test_lines_count_again_when_logging_has_raised():
     assert run(1, work, 0.5) == run(1, lambda: count({"count": 0}, 20), 0.5)
 
 
-def test_nothing_is_left_when_the_last_task_has_ended():
+def test_tracing_is_removed_when_the_last_task_exits():
     count = production_code()
     run(1, lambda: count({"count": 0}, 3), 0.5)
 
@@ -179,7 +182,7 @@ def test_nothing_is_left_when_the_last_task_has_ended():
         assert sys.monitoring.get_local_events(3, count.__code__) == 0
 
 
-def test_two_simulations_at_once_do_not_meet():
+def test_concurrent_simulations_do_not_interfere():
     count = production_code()
     alone = run(2, lambda: count({"count": 0}, 5), 0.5)
     other = Scheduler(1, preempt_lines=0.5)
@@ -197,7 +200,7 @@ def test_two_simulations_at_once_do_not_meet():
     assert state["count"] == 10
 
 
-def test_the_first_run_in_a_process_is_like_the_second():
+def test_first_run_in_a_process_equals_the_second():
     program = (
         "from pyraft.testing import SimCluster\n"
         "for _ in range(2):\n"
@@ -213,7 +216,7 @@ def test_the_first_run_in_a_process_is_like_the_second():
 
 
 def cached_functions():
-    """Those of the library that a simulation runs."""
+    """Return the cached functions of the library modules that a simulation runs."""
     return [
         made
         for name, module in sys.modules.items()
@@ -225,13 +228,13 @@ def cached_functions():
 
 
 @replaces_a_part
-def test_no_cached_function_is_interrupted_for_it_runs_once_in_a_process():
+def test_cached_functions_are_exempt_from_preemption():
     quiet = {code.co_qualname for code in line_preemption._QUIET.values()}
 
     assert quiet >= {made.__wrapped__.__code__.co_qualname for made in cached_functions()}
 
 
-def test_what_this_process_has_cached_does_not_change_the_schedule():
+def test_function_caches_do_not_change_the_schedule():
     def digest():
         with SimCluster(servers=3, seed=1, preempt_lines=0.05) as cluster:
             cluster.run(1)
@@ -244,8 +247,8 @@ def test_what_this_process_has_cached_does_not_change_the_schedule():
     assert digest() == warm
 
 
-def test_what_a_killed_task_leaves_behind_prints_nothing(monkeypatch):
-    """It can be killed between the end of a ``with`` and the exit of its context manager."""
+def test_killed_task_causes_no_unraisable_exception(monkeypatch):
+    """A task can be killed between the end of a ``with`` block and the exit of its context manager."""
     printed = []
     monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: printed.append(unraisable.exc_value))
     work = production_code("enter_and_leave")

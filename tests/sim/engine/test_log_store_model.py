@@ -1,8 +1,8 @@
-"""The simulated store and the real one answer every call alike, also after crashes and failed commits.
+"""Tests that the simulated log store behaves like the LMDB store, including after crashes and failed commits.
 
-What the simulator finds out about the library is worth as much as this: a store that is kinder
-than LMDB hides bugs, one that is harsher invents them.  Both are driven through the same calls
-and compared, call by call, with each other and with a dict.
+The simulator's results depend on this: a store that is more forgiving than LMDB hides bugs, and a stricter
+one reports false failures. Both stores receive the same calls, and each result is compared with a model held
+in a dict.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ FAILURES = {
 }
 
 
-class Chance:
-    """Stands for a disk's random numbers where the test decides: a half and more means not landed."""
+class FixedRandom:
+    """A fake random generator for the disk. A value of 0.5 or more means that a failed commit is not stored."""
 
     def __init__(self, number):
         self.number = number
@@ -78,9 +78,9 @@ class Simulated:
 
     def break_next_commit(self, fault, landed):
         setattr(self.disk.conditions, FAILURES[fault][1], 1.0)
-        self.disk._random = Chance(0.0 if landed else 0.5)
+        self.disk._random = FixedRandom(0.0 if landed else 0.5)
 
-    def mend(self):
+    def clear_faults(self):
         self.disk.conditions.io_error = self.disk.conditions.full = 0.0
 
     def discard(self):
@@ -88,7 +88,7 @@ class Simulated:
 
 
 class Real:
-    """The real store and its directory.  A crash leaves the files as they are: their copy is reopened."""
+    """The LMDB store and its directory. A crash is simulated by copying the files and opening the copy."""
 
     def __init__(self):
         self.home = Path(tempfile.mkdtemp(prefix="pyraft-machine-"))
@@ -118,7 +118,7 @@ class Real:
 
         self.store._environment._commit = commit
 
-    def mend(self):
+    def clear_faults(self):
         pass
 
     def discard(self):
@@ -126,8 +126,8 @@ class Real:
         shutil.rmtree(self.home)
 
 
-def answer(call, store):
-    """What a call returns, or the kind of error it raises."""
+def outcome(call, store):
+    """Return the result of ``call``, or the name of the exception that it raises."""
     try:
         return call(store)
     except (RaftError, OverflowError) as error:
@@ -135,7 +135,7 @@ def answer(call, store):
 
 
 class BothStores(RuleBasedStateMachine):
-    """Every rule is one call to both stores; ``expect`` compares with what the dict says."""
+    """A Hypothesis state machine whose rules call both stores and compare the results with the model."""
 
     simulated: type = Simulated
 
@@ -151,9 +151,9 @@ class BothStores(RuleBasedStateMachine):
             side.discard()
 
     def expect(self, expected, call):
-        """Both stores answer ``call`` with ``expected``."""
-        answers = {type(side).__name__: answer(call, side.store) for side in self.sides}
-        assert answers == dict.fromkeys(answers, expected)
+        """Assert that ``call`` produces ``expected`` on both stores."""
+        outcomes = {type(side).__name__: outcome(call, side.store) for side in self.sides}
+        assert outcomes == dict.fromkeys(outcomes, expected)
 
     def make(self, indexes, size=0, type=LogType.COMMAND, extensions=b""):
         self.term += 1
@@ -162,10 +162,10 @@ class BothStores(RuleBasedStateMachine):
     def store_in_model(self, logs):
         self.model |= {log.index: log for log in logs}
 
-    def cut_model(self, first, last):
+    def delete_from_model(self, first, last):
         self.model = {i: log for i, log in self.model.items() if not first <= i <= last}
 
-    # -- writing -----------------------------------------------------------------------------------
+    # -- Writes ------------------------------------------------------------------------------------
 
     @rule(count=st.integers(1, 12), size=SIZES, type=TYPES)
     def append(self, count, size, type):
@@ -191,7 +191,7 @@ class BothStores(RuleBasedStateMachine):
         logs = self.make(range(first, first + count), size, type)
         self.expect(None, lambda store: store.replace_suffix(logs))
         if logs:
-            self.cut_model(first, LARGEST_INDEX)
+            self.delete_from_model(first, LARGEST_INDEX)
             self.store_in_model(logs)
 
     @rule(
@@ -203,7 +203,7 @@ class BothStores(RuleBasedStateMachine):
             kind
         ]
         self.expect(None, lambda store: store.delete_range(first, last))
-        self.cut_model(first, last)
+        self.delete_from_model(first, last)
 
     @rule(key=KEYS, value=st.binary(max_size=20))
     def set(self, key, value):
@@ -216,10 +216,10 @@ class BothStores(RuleBasedStateMachine):
         self.expect(number, lambda store: store.get_uint64(key))
         self.values[key] = number.to_bytes(8, "big")
 
-    # -- bad arguments -----------------------------------------------------------------------------
+    # -- Invalid arguments -------------------------------------------------------------------------
 
     @rule(indexes=st.sampled_from([[0], [0, 1], [2, 2], [3, 1], [1, 2, 9, 8], [LARGEST_INDEX + 1]]))
-    def store_what_does_not_ascend(self, indexes):
+    def store_invalid_indexes(self, indexes):
         logs = self.make(indexes)
         self.expect("ConfigError", lambda store: store.store_logs(logs))
         self.expect("ConfigError", lambda store: store.replace_suffix(logs))
@@ -231,7 +231,7 @@ class BothStores(RuleBasedStateMachine):
         for number in (-1, 2**64):
             self.expect("OverflowError", lambda store, number=number: store.set_uint64(b"a", number))
 
-    # -- reading -----------------------------------------------------------------------------------
+    # -- Reads -------------------------------------------------------------------------------------
 
     @rule(
         skip=st.integers(-1, 3), count=st.integers(0, 20), max_bytes=st.sampled_from([0, 1, 25, 600, 20000])
@@ -251,7 +251,7 @@ class BothStores(RuleBasedStateMachine):
         self.expect(expected, lambda store: store.get_logs(first, first + count - 1, max_bytes))
 
     @invariant()
-    def both_hold_what_the_dict_holds(self):
+    def both_stores_match_the_model(self):
         if not hasattr(self, "sides"):
             return
         self.expect(min(self.model, default=0), lambda store: store.first_index())
@@ -264,7 +264,7 @@ class BothStores(RuleBasedStateMachine):
         for key in (b"", b"a", b"b", b"never set"):
             self.expect(self.values.get(key), lambda store, key=key: store.get(key))
 
-    # -- life --------------------------------------------------------------------------------------
+    # -- Lifecycle ---------------------------------------------------------------------------------
 
     @rule()
     def reopen(self):
@@ -291,7 +291,7 @@ class BothStores(RuleBasedStateMachine):
     @precondition(lambda self: self.model)
     @rule(fault=st.sampled_from([*FAILURES]), landed=st.booleans(), crash=st.booleans())
     def fail_a_commit(self, fault, landed, crash):
-        """Nobody knows whether a failed commit happened, until the store is opened again."""
+        """Fail a commit, whose outcome remains unknown until the store is reopened."""
         landed = landed and fault == "StorageError"
         first = max(self.model)
         logs = self.make([first, first + 1], 10)
@@ -299,7 +299,7 @@ class BothStores(RuleBasedStateMachine):
             side.break_next_commit(fault, landed)
         self.expect(fault, lambda store: store.replace_suffix(logs))
         for side in self.sides:
-            side.mend()
+            side.clear_faults()
         self.expect("StorageError", lambda store: store.set(b"a", b"after a failed commit"))
         self.expect("StorageError", lambda store: store.store_logs(logs))
         for side in self.sides:
@@ -312,15 +312,15 @@ TestBothStores = BothStores.TestCase
 TestBothStores.settings = settings(max_examples=30, stateful_step_count=30, deadline=None, derandomize=True)
 
 
-# -- it would notice ----------------------------------------------------------------------------------
+# -- Mutants that the comparison must detect ----------------------------------------------------------
 
 
-class ForgetsToCut(SimStore):
+class SkipsTruncation(SimStore):
     def replace_suffix(self, logs):
         self.store_logs(logs)
 
 
-class CutsOneTooMany(SimStore):
+class DeletesOneTooMany(SimStore):
     def delete_range(self, first, last):
         super().delete_range(first, last + 1)
 
@@ -336,7 +336,7 @@ class WritesAfterAFailure(SimStore):
         super()._commit(transaction)
 
 
-class TakesAnyOrder(SimStore):
+class AcceptsUnorderedEntries(SimStore):
     def store_logs(self, logs):
         super().store_logs(sorted(logs, key=lambda log: log.index))
 
@@ -352,19 +352,19 @@ class WorksAfterClose(SimStore):
         pass
 
 
-PLANTED = [
-    ForgetsToCut,
-    CutsOneTooMany,
+MUTANTS = [
+    SkipsTruncation,
+    DeletesOneTooMany,
     IgnoresMaxBytes,
     WritesAfterAFailure,
-    TakesAnyOrder,
+    AcceptsUnorderedEntries,
     RemembersOldConfigurations,
     WorksAfterClose,
 ]
 
 
-@pytest.mark.parametrize("broken", PLANTED)
-def test_a_difference_is_found(broken):
+@pytest.mark.parametrize("broken", MUTANTS)
+def test_comparison_detects_a_faulty_store(broken):
     class Broken(Simulated):
         def open(self):
             self.store = broken(self.disk, SimRuntime(self.scheduler, Group("n1")))

@@ -1,4 +1,4 @@
-"""The scheduler's own services: waiting for a condition."""
+"""Tests for ``Scheduler.wait_until``."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_task_waits_until_a_condition_is_true(scheduler):
     assert when == pytest.approx(0.3, abs=0.01)
 
 
-def test_the_wait_for_a_condition_ends_at_its_instant(scheduler):
+def test_wait_until_returns_false_at_its_deadline(scheduler):
     seen = []
     scheduler.spawn(
         "waiting", lambda: seen.append((scheduler.wait_until(lambda: False, 2.0), scheduler.time))
@@ -54,7 +54,7 @@ def test_waiting_for_a_condition_takes_no_steps_while_nothing_happens(scheduler)
     assert scheduler.steps == before
 
 
-def test_a_condition_that_is_false_again_when_the_waiting_task_comes_to_run_does_not_count(scheduler):
+def test_wait_until_rechecks_the_condition_when_the_task_resumes(scheduler):
     facts, seen = [], []
 
     def flicker():
@@ -77,7 +77,7 @@ def test_a_condition_that_is_false_again_when_the_waiting_task_comes_to_run_does
     assert all(seen)
 
 
-def test_an_error_in_a_condition_is_the_drivers(scheduler):
+def test_exception_in_a_condition_is_raised_in_the_driver(scheduler):
     scheduler.spawn("waiting", lambda: scheduler.wait_until(lambda: scheduler.time > 1 and 1 / 0))
     scheduler.spawn("working", lambda: scheduler.sleep(2.0))
 

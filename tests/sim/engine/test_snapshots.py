@@ -1,7 +1,7 @@
-"""Snapshots between simulated servers: what takes how long, and what becomes of them when things break.
+"""Tests for the timeouts and failure handling of snapshot transfers between simulated servers.
 
-The virtual clock measures the promises about time, which ``transport/snapshot_stream.py`` keeps for
-every transport.
+The timeouts are implemented for every transport in ``transport/_snapshot_stream.py``, and are measured here
+in virtual time.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from pyraft.testing.sim.tasks import Group
 from pyraft.transport._snapshot_stream import PATIENCE_SECONDS
 
 MEMBERS = Configuration.of_voters({"a": "a:1", "b": "b:1"})
-ANSWER = InstallSnapshotResponse(RpcHeader("b", "b:1"), 7, True)
+RESPONSE = InstallSnapshotResponse(RpcHeader("b", "b:1"), 7, True)
 DATA = bytes(range(256)) * 40
 
 
-def test_it_keeps_the_promises_of_a_store(tmp_path):
+def test_sim_snapshot_store_meets_the_snapshot_store_contract(tmp_path):
     scheduler = Scheduler(seed=1)
     disks = {}
 
@@ -38,8 +38,8 @@ def test_it_keeps_the_promises_of_a_store(tmp_path):
     check_snapshot_store(reopen, tmp_path)
 
 
-class Receiving:
-    """A server that reads snapshots, ``pause`` seconds after each piece."""
+class SnapshotReceiver:
+    """An RPC handler that reads snapshots and sleeps for ``pause`` seconds after each chunk."""
 
     def __init__(self, runtime, pause=0.0, pause_at_end=0.0, reads=10**9):
         self.runtime = runtime
@@ -53,21 +53,21 @@ class Receiving:
         data = b""
         try:
             for _ in range(self.reads):
-                piece = source.read(1000)
-                if not piece:
+                chunk = source.read(1000)
+                if not chunk:
                     break
-                data += piece
+                data += chunk
                 self.runtime.sleep(self.pause)
             self.runtime.sleep(self.pause_at_end)
         except TransportError as error:
             self.outcomes.append(error)
             raise
         self.outcomes.append((request, data))
-        return ANSWER
+        return RESPONSE
 
 
-class World:
-    """Two servers, of which ``a`` sends."""
+class Transfer:
+    """Two simulated servers, where ``a`` sends a snapshot to ``b``."""
 
     def __init__(self, seed=1, **receiving):
         self.scheduler = Scheduler(seed)
@@ -76,14 +76,14 @@ class World:
         runtime_b = SimRuntime(self.scheduler, self.b)
         self.sender = SimTransport(self.network, SimRuntime(self.scheduler, self.a), "a:1")
         self.receiver = SimTransport(self.network, runtime_b, "b:1")
-        self.handler = Receiving(runtime_b, **receiving)
+        self.handler = SnapshotReceiver(runtime_b, **receiving)
         self.receiver.serve(self.handler)
         self.is_over = False
         self.outcome = None
         self.took = None
 
     def send(self, data=DATA, timeout=1.0, size=None, source=None):
-        """Begin to send; ``outcome`` and ``took`` say how it ended."""
+        """Start a transfer. When it finishes, ``outcome`` holds its result and ``took`` its duration."""
         source = BytesIO(data) if source is None else source
         header = RpcHeader("a", "a:1")
         self.request = InstallSnapshotRequest(
@@ -108,128 +108,130 @@ class World:
         return self
 
 
-def test_the_bytes_arrive_in_order_and_the_answer_comes_back():
-    world = World().send().after(5)
-    assert world.outcome == ANSWER
-    assert world.handler.outcomes == [(world.request, DATA)]
+def test_snapshot_arrives_in_order_and_the_sender_receives_the_response():
+    transfer = Transfer().send().after(5)
+    assert transfer.outcome == RESPONSE
+    assert transfer.handler.outcomes == [(transfer.request, DATA)]
 
 
 def test_an_empty_snapshot_arrives():
-    world = World().send(b"").after(5)
-    assert world.outcome == ANSWER
-    assert world.handler.outcomes == [(world.request, b"")]
+    transfer = Transfer().send(b"").after(5)
+    assert transfer.outcome == RESPONSE
+    assert transfer.handler.outcomes == [(transfer.request, b"")]
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_messages_that_are_lost_late_or_doubled_never_make_another_snapshot(seed):
-    world = World(seed)
-    conditions = world.network.conditions
+def test_lost_delayed_or_duplicated_messages_never_corrupt_a_snapshot(seed):
+    transfer = Transfer(seed)
+    conditions = transfer.network.conditions
     conditions.loss, conditions.duplication, conditions.lateness = 0.005, 0.2, 0.01
-    world.send().after(60)
-    assert world.outcome == ANSWER or isinstance(world.outcome, TransportError)
-    for outcome in world.handler.outcomes:
-        assert isinstance(outcome, TransportError) or outcome == (world.request, DATA)
-    if world.outcome == ANSWER:
-        assert world.handler.outcomes == [(world.request, DATA)]
+    transfer.send().after(60)
+    assert transfer.outcome == RESPONSE or isinstance(transfer.outcome, TransportError)
+    for outcome in transfer.handler.outcomes:
+        assert isinstance(outcome, TransportError) or outcome == (transfer.request, DATA)
+    if transfer.outcome == RESPONSE:
+        assert transfer.handler.outcomes == [(transfer.request, DATA)]
 
 
 def test_equal_seeds_give_equal_runs():
     def digest():
-        world = World(seed=5)
-        world.network.conditions.loss = 0.01
-        return world.send().after(60).scheduler.digest
+        transfer = Transfer(seed=5)
+        transfer.network.conditions.loss = 0.01
+        return transfer.send().after(60).scheduler.digest
 
     assert digest() == digest()
 
 
-# ── time ──
+# ── Timeouts ──
 
 
-def test_a_slow_receiver_is_given_all_the_time_it_needs():
-    world = World(pause=0.9).send(timeout=1.0).after(200)  # 40 pieces
-    assert world.outcome == ANSWER
-    assert world.took > 30
+def test_slow_receiver_does_not_time_out_while_it_makes_progress():
+    transfer = Transfer(pause=0.9).send(timeout=1.0).after(200)  # 40 chunks
+    assert transfer.outcome == RESPONSE
+    assert transfer.took > 30
 
 
-def test_a_receiver_that_reads_nothing_is_given_the_timeout():
-    world = World(pause=100.0).send(timeout=3.0).after(20)
-    assert "accepted no data for 3 s" in str(world.outcome)
-    assert 3.0 <= world.took < 3.5
+def test_sender_times_out_if_the_receiver_stops_reading():
+    transfer = Transfer(pause=100.0).send(timeout=3.0).after(20)
+    assert "accepted no data for 3 s" in str(transfer.outcome)
+    assert 3.0 <= transfer.took < 3.5
 
 
-def test_an_answer_may_come_ten_timeouts_after_the_last_byte():
-    assert World(pause_at_end=29.0).send(timeout=3.0).after(40).outcome == ANSWER
-    world = World(pause_at_end=31.0).send(timeout=3.0).after(40)
-    assert "no response within 30 s" in str(world.outcome)
+def test_sender_waits_ten_timeouts_for_the_response_after_the_last_byte():
+    assert Transfer(pause_at_end=29.0).send(timeout=3.0).after(40).outcome == RESPONSE
+    transfer = Transfer(pause_at_end=31.0).send(timeout=3.0).after(40)
+    assert "no response within 30 s" in str(transfer.outcome)
 
 
 @pytest.mark.parametrize("receiving", [{"pause": 100.0}, {"pause_at_end": 100.0}])
-def test_what_is_over_ends_within_a_moment(receiving):
-    world = World(**receiving).send(timeout=60.0).after(1.0)
-    assert world.outcome is None
-    world.is_over = True
-    world.after(0.2)
-    assert "the transfer was canceled" in str(world.outcome)
+def test_canceled_transfer_stops_promptly(receiving):
+    transfer = Transfer(**receiving).send(timeout=60.0).after(1.0)
+    assert transfer.outcome is None
+    transfer.is_over = True
+    transfer.after(0.2)
+    assert "the transfer was canceled" in str(transfer.outcome)
 
 
-def test_a_sender_that_falls_silent_is_given_up():
-    world = World().send(timeout=1000.0)
-    world.network.conditions.knows_of_breaks = 0.0
-    world.after(0.005)
-    world.network.partition(["a:1"])
-    world.after(PATIENCE_SECONDS - 1)
-    assert world.handler.outcomes == []
-    world.after(2)
-    (outcome,) = world.handler.outcomes
+def test_receiver_times_out_if_the_sender_stops_sending():
+    transfer = Transfer().send(timeout=1000.0)
+    transfer.network.conditions.knows_of_breaks = 0.0
+    transfer.after(0.005)
+    transfer.network.partition(["a:1"])
+    transfer.after(PATIENCE_SECONDS - 1)
+    assert transfer.handler.outcomes == []
+    transfer.after(2)
+    (outcome,) = transfer.handler.outcomes
     assert f"no data received for {PATIENCE_SECONDS:g} s" in str(outcome)
 
 
-# ── what breaks ──
+# ── Failures ──
 
 
-def test_a_source_that_ends_early_is_no_snapshot():
-    world = World().send(size=len(DATA) + 1).after(5)
-    assert "shorter than its declared size" in str(world.outcome)
-    (outcome,) = world.handler.outcomes
+def test_source_shorter_than_its_declared_size_fails_the_transfer():
+    transfer = Transfer().send(size=len(DATA) + 1).after(5)
+    assert "shorter than its declared size" in str(transfer.outcome)
+    (outcome,) = transfer.handler.outcomes
     assert isinstance(outcome, TransportError)
 
 
-def test_a_partition_breaks_a_snapshot_on_both_sides():
-    world = World()
-    world.network.conditions.knows_of_breaks = 1.0
-    world.send(timeout=1000.0).after(0.005)
-    world.network.partition(["a:1"])
-    world.after(5)
-    assert "reset" in str(world.outcome)
-    (outcome,) = world.handler.outcomes
+def test_partition_fails_the_transfer_on_both_sides():
+    transfer = Transfer()
+    transfer.network.conditions.knows_of_breaks = 1.0
+    transfer.send(timeout=1000.0).after(0.005)
+    transfer.network.partition(["a:1"])
+    transfer.after(5)
+    assert "reset" in str(transfer.outcome)
+    (outcome,) = transfer.handler.outcomes
     assert "reset" in str(outcome)
 
 
-def test_the_receiver_s_crash_ends_it_for_the_sender():
-    world = World(pause=0.01)
-    world.network.conditions.knows_of_breaks = 1.0
-    world.send(timeout=1000.0).after(0.1)
-    world.scheduler.kill(world.b)
-    world.network.reset_connections("b:1")
-    world.after(2)
-    assert "reset" in str(world.outcome)
-    assert world.handler.outcomes == []
+def test_receiver_crash_fails_the_transfer_for_the_sender():
+    transfer = Transfer(pause=0.01)
+    transfer.network.conditions.knows_of_breaks = 1.0
+    transfer.send(timeout=1000.0).after(0.1)
+    transfer.scheduler.kill(transfer.b)
+    transfer.network.reset_connections("b:1")
+    transfer.after(2)
+    assert "reset" in str(transfer.outcome)
+    assert transfer.handler.outcomes == []
 
 
-def test_a_receiver_that_is_back_resets_what_it_knows_nothing_of():
-    world = World(pause_at_end=1000.0)
-    world.network.conditions.knows_of_breaks = 0.0
-    world.send(timeout=1000.0).after(5)
-    world.scheduler.kill(world.b)
-    SimTransport(world.network, SimRuntime(world.scheduler, Group("b again")), "b:1").serve(world.handler)
-    world.after(9)
-    assert world.outcome is None
-    world.after(2)
-    assert "reset" in str(world.outcome)
+def test_restarted_receiver_resets_an_unknown_transfer():
+    transfer = Transfer(pause_at_end=1000.0)
+    transfer.network.conditions.knows_of_breaks = 0.0
+    transfer.send(timeout=1000.0).after(5)
+    transfer.scheduler.kill(transfer.b)
+    SimTransport(transfer.network, SimRuntime(transfer.scheduler, Group("b again")), "b:1").serve(
+        transfer.handler
+    )
+    transfer.after(9)
+    assert transfer.outcome is None
+    transfer.after(2)
+    assert "reset" in str(transfer.outcome)
 
 
-class Stuck(BytesIO):
-    """A source on a disk that hangs once it has been read to its end."""
+class BlockingSource(BytesIO):
+    """A snapshot source that blocks instead of reporting the end of the file."""
 
     def __init__(self, data, runtime):
         super().__init__(data)
@@ -242,35 +244,35 @@ class Stuck(BytesIO):
         return data
 
 
-def test_the_sender_s_crash_ends_it_for_the_receiver():
-    world = World()
-    world.network.conditions.knows_of_breaks = 1.0
-    source = Stuck(DATA, world.sender.runtime)
-    world.send(timeout=1000.0, size=len(DATA) + 1, source=source).after(5)
-    assert world.handler.outcomes == []
-    world.scheduler.kill(world.a)
-    world.network.reset_connections("a:1")
-    world.after(1)
-    (outcome,) = world.handler.outcomes
+def test_sender_crash_fails_the_transfer_for_the_receiver():
+    transfer = Transfer()
+    transfer.network.conditions.knows_of_breaks = 1.0
+    source = BlockingSource(DATA, transfer.sender.runtime)
+    transfer.send(timeout=1000.0, size=len(DATA) + 1, source=source).after(5)
+    assert transfer.handler.outcomes == []
+    transfer.scheduler.kill(transfer.a)
+    transfer.network.reset_connections("a:1")
+    transfer.after(1)
+    (outcome,) = transfer.handler.outcomes
     assert isinstance(outcome, TransportError)
-    assert world.outcome is None
+    assert transfer.outcome is None
 
 
 @pytest.mark.parametrize("end", ["sender", "receiver"])
-def test_a_transport_that_closes_ends_its_side_at_once_and_the_other_in_time(end):
-    world = World()
-    world.network.conditions.knows_of_breaks = 0.0
-    source = Stuck(DATA, world.sender.runtime) if end == "receiver" else None
-    world.send(timeout=10.0, size=len(DATA) + 1, source=source).after(0.01)
-    world.scheduler.spawn("close", getattr(world, end).close, is_ours=True)
-    world.after(1)
-    (outcome,) = world.handler.outcomes
+def test_closing_either_transport_aborts_the_transfer(end):
+    transfer = Transfer()
+    transfer.network.conditions.knows_of_breaks = 0.0
+    source = BlockingSource(DATA, transfer.sender.runtime) if end == "receiver" else None
+    transfer.send(timeout=10.0, size=len(DATA) + 1, source=source).after(0.01)
+    transfer.scheduler.spawn("close", getattr(transfer, end).close, is_ours=True)
+    transfer.after(1)
+    (outcome,) = transfer.handler.outcomes
     assert isinstance(outcome, TransportError)
-    assert end == "receiver" or isinstance(world.outcome, TransportError)
-    assert not world.scheduler.tasks(world.b)
+    assert end == "receiver" or isinstance(transfer.outcome, TransportError)
+    assert not transfer.scheduler.tasks(transfer.b)
 
 
-def test_a_server_that_answers_early_stops_the_sender():
-    world = World(reads=2).send(DATA * 100).after(5)
-    assert world.outcome == ANSWER
-    assert world.network.counts["sent"] < 60
+def test_early_response_stops_the_sender():
+    transfer = Transfer(reads=2).send(DATA * 100).after(5)
+    assert transfer.outcome == RESPONSE
+    assert transfer.network.counts["sent"] < 60

@@ -1,4 +1,4 @@
-"""The simulator's transport keeps the promises of a real one, in the simulator's time and threads."""
+"""Run the transport conformance checks against the simulated transport, with simulated time and threads."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from pyraft.testing.sim.scheduler import Scheduler
 from pyraft.testing.sim.tasks import Group
 from tests.sim.conformance.check_modules import set_in_all
 
-# By its full name: the package exports the function under the same one.
+# Import the module by its full name, because the package exports a function with the same name.
 checks = importlib.import_module("pyraft.testing.check_transport")
 
 
 class SimQueue:
-    """queue.SimpleQueue, for threads of one simulation."""
+    """A replacement for ``queue.SimpleQueue`` for the threads of one simulation."""
 
     runtime: SimRuntime
 
@@ -39,7 +39,7 @@ class SimQueue:
 
 
 class SimEvent:
-    """threading.Event, looked at every millisecond."""
+    """A replacement for ``threading.Event`` that polls every virtual millisecond."""
 
     runtime: SimRuntime
 
@@ -74,12 +74,12 @@ class SimThread:
 
 @pytest.fixture
 def scheduler(monkeypatch):
-    """A simulation in which the checks' own threads live, too."""
+    """Yield a scheduler that also runs the threads started by the conformance checks."""
     scheduler = Scheduler(seed=1)
     runtime = SimRuntime(scheduler)
     for kind in (SimQueue, SimEvent, SimThread):
         monkeypatch.setattr(kind, "runtime", runtime, raising=False)
-    known = threading.enumerate  # simulated threads run on pooled ones, which never end
+    known = threading.enumerate  # simulated threads run on pooled threads, which never exit
     set_in_all(
         monkeypatch,
         "threading",
@@ -96,7 +96,7 @@ def scheduler(monkeypatch):
 
 
 @pytest.mark.parametrize("promise", checks.CONTRACTS, ids=lambda promise: promise.__name__)
-def test_it_keeps_every_promise(promise, scheduler, monkeypatch):
+def test_sim_transport_meets_the_transport_contract(promise, scheduler, monkeypatch):
     monkeypatch.setattr(checks, "CONTRACTS", (promise,))
 
     def pair():

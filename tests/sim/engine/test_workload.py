@@ -1,4 +1,4 @@
-"""Clients of a simulation: what they send does not depend on what was left out, and bursts are whole."""
+"""Tests for simulated clients: omitted operations, bursts, short timeouts and rejected commands."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_leaving_operations_out_does_not_change_the_others():
     assert some == [everything[1], everything[2], *everything[4:]]
 
 
-def test_the_store_takes_a_command_in_any_kind_of_bytes():
+def test_kv_fsm_accepts_a_bytearray_command():
     fsm = KvFsm()
 
     fsm.apply(Log(1, 1, data=bytearray(encode_command("k", ("put", "v")))))
@@ -37,7 +37,7 @@ def test_the_store_takes_a_command_in_any_kind_of_bytes():
     assert fsm.apply(Log(2, 1, data=encode_command("k", ("get",)))) == "v"
 
 
-def test_a_burst_has_many_commands_in_flight_and_every_answer_is_judged():
+def test_burst_keeps_many_commands_in_flight_and_records_every_response():
     with SimCluster(servers=3, seed=4) as cluster:
         leader = cluster.leader()
         cluster.client(rate=2, burst=100)
@@ -48,7 +48,7 @@ def test_a_burst_has_many_commands_in_flight_and_every_answer_is_judged():
         assert all(o.call <= o.returned for o in cluster.history)
 
 
-def test_a_burst_on_a_server_that_crashes_is_over_at_once():
+def test_burst_ends_when_its_server_crashes():
     with SimCluster(servers=3, seed=6) as cluster:
         leader = cluster.leader()
         cluster.client(rate=100, burst=50)
@@ -60,7 +60,7 @@ def test_a_burst_on_a_server_that_crashes_is_over_at_once():
         assert any(o.returned == float("inf") for o in cluster.history)
 
 
-def test_what_a_frozen_process_was_to_be_asked_may_be_asked_when_it_goes_on():
+def test_command_sent_to_a_paused_server_may_be_applied_after_it_resumes():
     with SimCluster(servers=1, seed=8) as cluster:
         leader = cluster.leader()
         cluster.freeze(leader)
@@ -74,7 +74,7 @@ def test_what_a_frozen_process_was_to_be_asked_may_be_asked_when_it_goes_on():
         cluster.check()
 
 
-def test_clients_in_haste_meet_full_queues_and_late_answers_and_are_no_reason_to_complain():
+def test_clients_with_short_timeouts_hit_full_queues_without_causing_a_violation():
     config = Config(max_proposals=2)
     with SimCluster(servers=3, seed=7, config=config) as cluster:
         cluster.leader()
@@ -83,19 +83,21 @@ def test_clients_in_haste_meet_full_queues_and_late_answers_and_are_no_reason_to
         cluster.run(3)
         cluster.check()
 
-        reached = cluster.judge.coverage
+        reached = cluster.checker.coverage
         assert reached["refused: queue full"] and reached["answer after the caller gave up"]
         assert any(o.returned == float("inf") for o in cluster.history)
 
 
 @pytest.mark.parametrize("arguments", [{"rate": 0}, {"burst": 0}, {"burst": 1.5}, {"haste": 2}])
-def test_bad_arguments_are_refused(arguments):
+def test_client_rejects_invalid_arguments(arguments):
     with SimCluster(servers=1, seed=1) as cluster, pytest.raises(ConfigError, match=next(iter(arguments))):
         cluster.client(**arguments)
 
 
 class Tickets(FSM):
-    """Gives numbers; every third one is refused, and used up all the same."""
+    """A state machine that issues consecutive numbers. Every third command raises but still consumes its
+    number.
+    """
 
     def __init__(self):
         self.last = 0
@@ -124,7 +126,7 @@ class TicketsInBatches(Tickets, BatchingFSM):
         return answers
 
 
-class OneCopy:
+class TicketModel:
     def initial(self):
         return 0
 
@@ -133,13 +135,13 @@ class OneCopy:
         return number, ValueError(f"{number} is not given out") if number % 3 == 0 else number
 
 
-class OneCopyThatNeverRefuses(OneCopy):
+class TicketModelWithoutErrors(TicketModel):
     def step(self, last, command):
         return last + 1, last + 1
 
 
 @pytest.mark.parametrize("fsm", [Tickets, TicketsInBatches])
-def test_commands_that_the_state_machine_refused_by_raising_are_judged_with_the_others(fsm):
+def test_commands_that_raise_in_the_state_machine_are_checked_for_linearizability(fsm):
     with SimCluster(servers=3, seed=7, fsm=fsm) as cluster:
         cluster.client(rate=10, burst=4, draw_command=lambda random: b"next")
         cluster.run(2)
@@ -149,5 +151,5 @@ def test_commands_that_the_state_machine_refused_by_raising_are_judged_with_the_
 
         refused = [one.output for one in cluster.commands if isinstance(one.output, ValueError)]
         assert len(refused) > 3
-        assert check_linearizable(cluster.commands, OneCopy()) is None
-        assert check_linearizable(cluster.commands, OneCopyThatNeverRefuses()) is not None
+        assert check_linearizable(cluster.commands, TicketModel()) is None
+        assert check_linearizable(cluster.commands, TicketModelWithoutErrors()) is not None

@@ -1,4 +1,4 @@
-"""State machines for the tests of the simulator's command line: good ones and bad ones."""
+"""Correct and faulty state machines for testing the simulator's command line."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pyraft.testing import KvFsm
 
 
 class Adder(FSM):
-    """Has commands of its own."""
+    """A state machine that sums integers and generates its own commands."""
 
     def __init__(self):
         self.total = 0
@@ -31,7 +31,7 @@ class Adder(FSM):
 
 
 class ForgetfulFsm(KvFsm):
-    """Answers every third append of a key without doing it: what a client saw cannot have been."""
+    """A state machine that acknowledges every third append without applying it, which breaks linearizability."""
 
     def __init__(self):
         super().__init__()
@@ -58,7 +58,7 @@ class Unbuildable(KvFsm):
 
 
 class StuckFsm(KvFsm):
-    """Never comes back."""
+    """A state machine whose ``apply`` never returns."""
 
     def apply(self, log):
         while True:

@@ -1,4 +1,6 @@
-"""Every public name of pyraft.testing refuses at once what makes no sense, and says what would."""
+"""Tests that the public API of ``pyraft.testing`` rejects invalid arguments immediately, with a clear
+message.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ from pyraft.testing.sim_kv import KvModel
 from tests.sim.runner.state_machines import Adder
 
 
-class Needs(KvFsm):
+class FsmWithRequiredArgument(KvFsm):
     def __init__(self, name):
         super().__init__()
 
@@ -63,7 +65,7 @@ def cluster():
         ({"seed": None}, "seed must be .*, got None"),
         ({"fsm": int}, "must return an instance of pyraft.FSM"),
         ({"fsm": KvFsm()}, "must be a state machine class or factory function, got the instance"),
-        ({"fsm": Needs}, "must be callable without arguments.*raised TypeError"),
+        ({"fsm": FsmWithRequiredArgument}, "must be callable without arguments.*raised TypeError"),
         ({"fsm": lambda: 1 / 0}, "calling .* raised ZeroDivisionError"),
         ({"fsm": lambda same=KvFsm(): same}, "the same object twice"),  # noqa: B008
         ({"fsm": None}, "fsm must be callable without arguments, but calling None"),
@@ -82,7 +84,7 @@ def cluster():
         ({"preempt_lines": True}, "preempt_lines must be .*, got True"),
     ],
 )
-def test_no_cluster_is_made_of(arguments, text):
+def test_constructor_rejects_invalid_arguments(arguments, text):
     with pytest.raises(ConfigError, match=text):
         SimCluster(**arguments)
 
@@ -134,7 +136,7 @@ CALLS = {
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_no_cluster_does(call, cluster):
+def test_methods_reject_invalid_arguments_without_side_effects(call, cluster):
     function, text = CALLS[call]
     before = cluster.now, cluster.scheduler.digest
 
@@ -145,7 +147,7 @@ def test_no_cluster_does(call, cluster):
     cluster.run(0.1)
 
 
-def test_a_server_of_another_cluster_is_none_of_this_one(cluster):
+def test_server_of_another_cluster_is_rejected(cluster):
     with (
         SimCluster(servers=1, seed=1) as other,
         pytest.raises(ConfigError, match="unknown server <SimServer"),
@@ -153,7 +155,7 @@ def test_a_server_of_another_cluster_is_none_of_this_one(cluster):
         cluster.crash(other.servers["n1"])
 
 
-def test_a_server_that_is_down_can_be_crashed_and_one_that_runs_restarted(cluster):
+def test_crashing_a_stopped_server_and_restarting_a_running_one_are_allowed(cluster):
     cluster.crash("n1")
     cluster.crash("n1", power_loss=True)
     assert not cluster.servers["n1"].is_up
@@ -179,7 +181,7 @@ def test_a_server_that_is_down_can_be_crashed_and_one_that_runs_restarted(cluste
         lambda c: c.check(),
     ],
 )
-def test_a_closed_cluster_says_so(use):
+def test_closed_cluster_raises_simulation_error(use):
     cluster = SimCluster(servers=1, seed=1)
     cluster.close()
     cluster.close()
@@ -187,7 +189,7 @@ def test_a_closed_cluster_says_so(use):
         use(cluster)
 
 
-def test_clients_of_a_state_machine_of_ones_own_need_commands():
+def test_clients_of_a_custom_state_machine_require_draw_command():
     with SimCluster(servers=1, seed=1, fsm=Counter) as cluster:
         with pytest.raises(ConfigError, match="Pass draw_command=, a function that draws a command"):
             cluster.client()
@@ -202,7 +204,7 @@ def test_clients_of_a_state_machine_of_ones_own_need_commands():
         assert cluster.history == []
 
 
-def test_a_state_machine_that_draws_its_commands_needs_no_other():
+def test_clients_use_the_state_machines_own_draw_command():
     with SimCluster(servers=1, seed=1, fsm=Adder) as cluster:
         cluster.client(rate=20)
         cluster.run(2)
@@ -218,7 +220,7 @@ class CounterModel:
         return state + int(input), state + int(input)
 
 
-def test_what_they_were_answered_can_be_judged_by_a_model_of_ones_own():
+def test_command_history_can_be_checked_against_a_custom_model():
     with SimCluster(servers=3, seed=5, fsm=Counter) as cluster:
         for _ in range(2):
             cluster.client(rate=20, draw_command=lambda rng: b"%d" % rng.randrange(1, 9))
@@ -233,7 +235,7 @@ def test_what_they_were_answered_can_be_judged_by_a_model_of_ones_own():
         assert check_linearizable([*cluster.commands, wrong], CounterModel()) is not None
 
 
-def test_a_client_that_makes_no_bytes_stops_the_simulation():
+def test_draw_command_that_does_not_return_bytes_stops_the_simulation():
     with SimCluster(servers=1, seed=1, fsm=Counter) as cluster:
         cluster.client(draw_command=lambda rng: "1")
         with pytest.raises(Exception, match="command must be bytes .*, got '1'"):
@@ -242,7 +244,7 @@ def test_a_client_that_makes_no_bytes_stops_the_simulation():
 
 @pytest.mark.parametrize("kind", [Crash, Partition])
 @pytest.mark.parametrize("seconds", [0, -1, nan, inf, "5", True, None])
-def test_no_fault_comes_every(kind, seconds):
+def test_fault_rejects_an_invalid_interval_or_duration(kind, seconds):
     with pytest.raises(ConfigError, match=f"every must be a positive number of seconds, got {seconds!r}"):
         kind(every=seconds)
     with pytest.raises(ConfigError, match=f"lasting must be a positive number of seconds, got {seconds!r}"):
@@ -264,12 +266,12 @@ def test_no_fault_comes_every(kind, seconds):
         (lambda: check_linearizable([Operation("c", "k", 1, 1, 2.0, 1.0)], KvModel()), "returned before"),
     ],
 )
-def test_others_refuse(make, text):
+def test_policies_and_functions_reject_invalid_arguments(make, text):
     with pytest.raises(ConfigError, match=text):
         make()
 
 
-def test_a_drawn_mix_can_be_used():
+def test_cluster_accepts_randomly_drawn_faults():
     with SimCluster(servers=3, seed=1, faults=draw_faults(random.Random(1))) as cluster:
         cluster.run(0.5)
 

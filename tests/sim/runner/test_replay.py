@@ -1,4 +1,4 @@
-"""``replay`` and ``shrink``: the same story each time, and a smaller one of the same failure."""
+"""Tests that ``replay`` reproduces a run exactly and that ``shrink`` minimizes a failing scenario."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ CRASHES = Scenario(
 
 @pytest.fixture
 def forgotten_votes(monkeypatch):
-    """A server that is started again forgets whom it voted for."""
+    """Make servers forget their vote when they restart."""
     load = node_state.load_ballot
     monkeypatch.setattr(node_state, "load_ballot", lambda store: Ballot(load(store).term))
 
 
-def test_replaying_twice_tells_the_same_story(capsys):
+def test_replaying_twice_prints_the_same_output(capsys):
     assert main(["replay", "--seed", "5", "--servers", "3", *SHORT]) == 0
     first = capsys.readouterr().out
     assert main(["replay", "--seed", "5", "--servers", "3", *SHORT]) == 0
@@ -48,45 +48,46 @@ def test_replaying_twice_tells_the_same_story(capsys):
     assert "->" not in first
 
 
-def test_messages_are_told_when_they_are_asked_for(capsys):
+def test_messages_option_prints_rpcs_and_disk_writes(capsys):
     assert main(["replay", "--seed", "5", "--servers", "3", "--messages", *SHORT]) == 0
 
-    told = capsys.readouterr().out
-    assert re.search(r"n(\d)   -> n\d: vote\? t2 #1/t1$", told, re.M)
-    assert re.search(r"n\d   <- n\d: vote t2 yes$", told, re.M)
-    assert re.search(r"n\d   disk: state t2 vote n\d$", told, re.M)
+    output = capsys.readouterr().out
+    assert re.search(r"n(\d)   -> n\d: vote\? t2 #1/t1$", output, re.M)
+    assert re.search(r"n\d   <- n\d: vote t2 yes$", output, re.M)
+    assert re.search(r"n\d   disk: state t2 vote n\d$", output, re.M)
 
 
-def test_a_replay_stops_at_a_step_and_tells_where_threads_stand(capsys):
+def test_until_step_stops_the_replay_and_prints_thread_stacks(capsys):
     calm = [*SHORT, "--faults", "none"]
     assert main(["replay", "--seed", "5", "--servers", "3", "--until-step", "900", *calm]) == 0
 
-    told = capsys.readouterr().out
-    stop = re.search(r"stopped at step (\d+), as requested", told)
+    output = capsys.readouterr().out
+    stop = re.search(r"stopped at step (\d+), as requested", output)
     assert 900 <= int(stop[1]) < 1000
-    assert "--- pyraft-n1-main (" in told
-    assert "in take" in told
+    assert "--- pyraft-n1-main (" in output
+    assert "in take" in output
 
 
-def test_a_replay_of_a_failure_ends_with_it(capsys):
+def test_replay_of_a_failing_seed_prints_the_violation(capsys):
     assert main(["replay", "--seed", "0", *SHORT, *FORGETFUL]) == 1
 
-    told = capsys.readouterr().out
-    assert "\nFAILED at " in told
-    assert "Violation: linearizability: " in told
+    output = capsys.readouterr().out
+    assert "\nFAILED at " in output
+    assert "Violation: linearizability: " in output
 
 
-def test_shrinking_finds_the_few_operations_that_matter(tmp_path, capsys):
+def test_shrink_reduces_a_failure_to_a_few_operations(tmp_path, capsys):
     path = tmp_path / "small.json"
-    alone = ["--servers", "1", "--clients", "1", "--faults", "none"]  # a run of three takes thrice as long
+    # Three servers would take three times as long.
+    alone = ["--servers", "1", "--clients", "1", "--faults", "none"]
 
     assert (
         main(["shrink", "--seed", "3", "--out", str(path), "--limit", "90", *SHORT, *alone, *FORGETFUL]) == 1
     )
 
-    told = capsys.readouterr().out
-    assert "reduced operations" in told
-    assert f"saved the scenario to {path}" in told
+    output = capsys.readouterr().out
+    assert "reduced operations" in output
+    assert f"saved the scenario to {path}" in output
     small = load_scenario(path)
     result = run_scenario(small)
     assert result.invariant == result.promise == "linearizability"
@@ -95,22 +96,22 @@ def test_shrinking_finds_the_few_operations_that_matter(tmp_path, capsys):
     assert main(["replay", str(path)]) == 1
 
 
-def test_shrinking_keeps_the_one_strike_without_which_nothing_fails(forgotten_votes):
-    whole = run_scenario(CRASHES)
+def test_shrink_keeps_only_the_fault_injection_needed_for_the_failure(forgotten_votes):
+    original = run_scenario(CRASHES)
 
     shrunk = shrink(CRASHES, seconds=60)
 
-    assert whole.invariant == shrunk.result.invariant == run_scenario(shrunk.scenario).invariant
-    assert whole.invariant in ("I7", "I8")
-    # The end of every run restarts servers as well, so that not even the one crash may be needed.
+    assert original.invariant == shrunk.result.invariant == run_scenario(shrunk.scenario).invariant
+    assert original.invariant in ("I7", "I8")
+    # The final checks of every run also restart servers, so even that one crash may be unnecessary.
     assert [spec.kind for spec in shrunk.scenario.faults] in ([], ["crash"])
     assert len(shrunk.result.strikes) <= 1
-    before, after = size_of(CRASHES, whole), size_of(shrunk.scenario, shrunk.result)
+    before, after = size_of(CRASHES, original), size_of(shrunk.scenario, shrunk.result)
     assert after["operations"] == 0 < before["operations"]
-    assert shrunk.scenario.seconds < CRASHES.seconds  # though it may fail only in the end that every run has
+    assert shrunk.scenario.seconds < CRASHES.seconds  # even if the failure occurs only in the final checks
 
 
-def test_settings_that_are_valid_only_together_stay_together(monkeypatch):
+def test_shrink_keeps_settings_that_are_only_valid_together(monkeypatch):
     quick = {"heartbeat_timeout": 0.1, "election_timeout": 0.1, "leader_lease_timeout": 0.05}
     scenario = Scenario(seed=1, servers=1, seconds=0.05, config={**quick, "pre_vote": False})
 
@@ -123,16 +124,16 @@ def test_settings_that_are_valid_only_together_stay_together(monkeypatch):
     assert shrink(scenario, seconds=60).scenario.config == quick
 
 
-def test_time_that_is_up_leaves_what_was_found_so_far(forgotten_votes):
-    told = []
+def test_shrink_returns_its_best_result_at_the_time_limit(forgotten_votes):
+    output = []
 
-    shrunk = shrink(CRASHES, seconds=0.0, tell=told.append)
+    shrunk = shrink(CRASHES, seconds=0.0, tell=output.append)
 
     assert (shrunk.scenario, shrunk.is_done, shrunk.tries) == (CRASHES, False, 1)
-    assert told[-1] == "time limit reached"
+    assert output[-1] == "time limit reached"
 
 
-def test_the_diagram_shows_who_sent_what_to_whom(forgotten_votes):
+def test_diagram_shows_the_sender_and_receiver_of_each_message(forgotten_votes):
     lines = story(CRASHES, most_rows=1000)
 
     assert lines[1].split() == ["time", "n1", "n2", "n3"]
@@ -147,7 +148,7 @@ def test_the_diagram_shows_who_sent_what_to_whom(forgotten_votes):
     assert re.search(r"^FAILED at .*\nViolation: I[78]: ", text, re.M)
 
 
-def test_a_long_story_keeps_its_end_and_its_turns(forgotten_votes):
+def test_truncated_diagram_keeps_key_events_and_the_failure(forgotten_votes):
     lines = story(CRASHES, most_rows=30)
 
     drawn = lines[: [line.startswith("FAILED") for line in lines].index(True)]
@@ -158,7 +159,7 @@ def test_a_long_story_keeps_its_end_and_its_turns(forgotten_votes):
     assert "!! failure Violation" in drawn[-1]
 
 
-def test_nothing_to_shrink_is_said(capsys):
+def test_shrink_of_a_passing_seed_exits_with_code_2(capsys):
     assert main(["shrink", "--seed", "5", "--servers", "3", *SHORT]) == 2
 
     assert capsys.readouterr().err.endswith("seed 5 passes, so there is nothing to shrink\n")
@@ -177,7 +178,7 @@ def test_nothing_to_shrink_is_said(capsys):
         (["--seed", "1", "--faults", "earthquake"], "unknown fault 'earthquake'"),
     ],
 )
-def test_wrong_arguments_are_one_line_and_exit_code_2(command, arguments, text, capsys):
+def test_invalid_arguments_print_one_line_and_exit_with_code_2(command, arguments, text, capsys):
     try:
         code = main([command, *arguments])
     except SystemExit as ended:

@@ -1,4 +1,4 @@
-"""``python -m pyraft.testing run``: what it prints, keeps and answers."""
+"""Tests for the output, saved files and exit codes of ``python -m pyraft.testing run``."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ def start(*arguments):
 
 
 def run(*arguments):
-    """(exit code, what it printed, its errors)"""
+    """Run the command and return its exit code, stdout and stderr."""
     process = start(*arguments)
     printed, errors = process.communicate(timeout=100)
     return process.returncode, printed, errors
 
 
-def test_seeds_that_hold_give_a_summary_and_exit_code_0():
+def test_passing_seeds_print_a_summary_and_exit_with_code_0():
     code, printed, errors = run("run", "--seeds", "0:4", "--check-determinism", 2, *SHORT, "--jobs", 2)
 
     assert (code, errors) == (0, "")
@@ -54,7 +54,7 @@ def test_seeds_that_hold_give_a_summary_and_exit_code_0():
     assert re.search(r"leader elected +\d+ +4\n", printed)
 
 
-def test_a_broken_promise_is_told_kept_and_gives_exit_code_1(tmp_path):
+def test_violation_is_printed_and_saved_and_exits_with_code_1(tmp_path):
     fsm = f"{FSMS}:ForgetfulFsm"
 
     code, printed, _ = run("run", "--seeds", "0:2", "--fsm", fsm, "--keep", tmp_path / "kept", *SHORT)
@@ -68,7 +68,7 @@ def test_a_broken_promise_is_told_kept_and_gives_exit_code_1(tmp_path):
     assert "linearizability" in (tmp_path / "kept" / "seed-0.txt").read_text()
 
 
-def test_a_run_goes_on_where_it_stopped(tmp_path):
+def test_resume_continues_where_the_previous_run_stopped(tmp_path):
     state = tmp_path / "state.json"
     first = run("run", "--seeds", "0:3", "--resume", state, *SHORT)
     second = run("run", "--seeds", "0:5", "--resume", state, *SHORT)
@@ -79,14 +79,14 @@ def test_a_run_goes_on_where_it_stopped(tmp_path):
     assert "5 seeds in" in second[1]
     done = [[line for line in printed.split("\n") if " steps, " in line] for _, printed, _ in (second, third)]
     assert len(done[0]) == 1
-    assert done[1] == done[0]  # nothing was run again
+    assert done[1] == done[0]  # no seed was run again
     code, _, errors = run("run", "--seeds", "0:5", "--resume", state, *SHORT, "--servers", "5")
     assert code == 2
     assert "was written by a run with other options" in errors
 
 
 @pytest.mark.parametrize(("number", "jobs"), [(signal.SIGINT, 1), (signal.SIGTERM, 2)])
-def test_an_endless_run_ends_with_its_summary_when_it_is_stopped(tmp_path, number, jobs):
+def test_forever_run_prints_its_summary_on_a_signal(tmp_path, number, jobs):
     state = tmp_path / "state.json"
     process = start("run", "--forever", "--keep", tmp_path, "--resume", state, *SHORT, "--jobs", jobs)
     while not (state.exists() and json.loads(state.read_text())["done_below"] > 2):
@@ -103,27 +103,27 @@ def test_an_endless_run_ends_with_its_summary_when_it_is_stopped(tmp_path, numbe
     assert json.loads(state.read_text())["totals"]["seeds"] == done
 
 
-def test_a_budget_ends_a_run_once_enough_seeds_have_begun():
+def test_budget_stops_a_run_once_the_minimum_number_of_seeds_has_started():
     code, printed, _ = run(
         "run", "--seeds", "0:1000", "--budget", "0.001", "--at-least", 3, *SHORT, "--jobs", 2
     )
 
     assert code == 0
-    assert "\n3 seeds in" in f"\n{printed}"  # behind lines of progress where the machine is busy
+    assert "\n3 seeds in" in f"\n{printed}"  # on a busy machine, progress lines precede the summary
 
 
-def test_state_machines_of_users_get_their_own_commands():
+def test_custom_state_machine_receives_its_own_commands():
     code, printed, errors = run("run", "--seeds", "0:1", "--fsm", f"{FSMS}:Adder", *SHORT)
 
     assert (code, errors) == (0, "")
     assert "1 passed" in printed
 
 
-def test_a_seed_that_hangs_costs_only_itself_and_shows_where_it_stands():
+def test_hanging_seed_prints_its_stack_and_does_not_stop_other_seeds():
     stuck = [*SHORT, "--fsm", f"{FSMS}:StuckFsm"]
 
-    for patience in ("2", "10", "50"):  # a busy machine may need longer until a command is applied
-        code, printed, errors = run("run", "--seeds", "0:2", "--hang-after", patience, *stuck)
+    for timeout in ("2", "10", "50"):  # a busy machine may take longer to apply the first command
+        code, printed, errors = run("run", "--seeds", "0:2", "--hang-after", timeout, *stuck)
         if "in apply" in errors:
             break
 
@@ -138,8 +138,8 @@ class Terminal(io.StringIO):
         return True
 
 
-def shown(out, seeds, planned):
-    """What a campaign that is so far shows."""
+def progress_output(out, seeds, planned):
+    """Return the progress output of a batch that has completed ``seeds`` of ``planned`` seeds."""
     campaign = SimpleNamespace(planned=planned, totals=Totals(seeds=seeds, seconds=2.0, failures={3: "I1"}))
     progress = Progress(Options(servers=3), out)
     progress._shown = float("-inf")
@@ -148,19 +148,21 @@ def shown(out, seeds, planned):
     return out.getvalue()
 
 
-def test_a_terminal_sees_a_bar_and_everybody_else_lines():
+def test_progress_is_redrawn_on_a_terminal_and_printed_as_lines_otherwise():
     bar = "[######..................] 5/20 seeds, 1 failed, 2.50 seeds/s"
 
-    assert shown(Terminal(), 5, 20).startswith(f"\r{bar}")
-    assert shown(io.StringIO(), 5, 20).startswith(f"{bar}, 0.0 virtual s per real s, 0 steps/s per core\n")
-    assert shown(io.StringIO(), 5, None).startswith("5 seeds, 1 failed, 2.50 seeds/s")
-    assert "\nseed 3 failed: I1: two leaders\n  | I1: two leaders\n  | the story\n" in shown(
+    assert progress_output(Terminal(), 5, 20).startswith(f"\r{bar}")
+    assert progress_output(io.StringIO(), 5, 20).startswith(
+        f"{bar}, 0.0 virtual s per real s, 0 steps/s per core\n"
+    )
+    assert progress_output(io.StringIO(), 5, None).startswith("5 seeds, 1 failed, 2.50 seeds/s")
+    assert "\nseed 3 failed: I1: two leaders\n  | I1: two leaders\n  | the story\n" in progress_output(
         io.StringIO(), 5, 20
     )
-    assert "python -m pyraft.testing shrink --seed 3 --servers 3\n" in shown(io.StringIO(), 5, 20)
+    assert "python -m pyraft.testing shrink --seed 3 --servers 3\n" in progress_output(io.StringIO(), 5, 20)
 
 
-def test_the_summary_names_what_was_never_reached():
+def test_summary_lists_situations_that_were_never_reached():
     totals = Totals(seeds=2, seconds=1.0)
     totals.add(Report(7, coverage={"leader elected": 3}))
 
@@ -200,7 +202,7 @@ def test_the_summary_names_what_was_never_reached():
         (["--unknown"], "unrecognized arguments: --unknown"),
     ],
 )
-def test_wrong_arguments_are_one_line_and_exit_code_2(arguments, text, monkeypatch, capsys):
+def test_invalid_arguments_print_one_line_and_exit_with_code_2(arguments, text, monkeypatch, capsys):
     from pyraft.testing.__main__ import main
 
     monkeypatch.chdir(ROOT)

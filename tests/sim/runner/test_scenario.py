@@ -1,4 +1,4 @@
-"""A scenario is drawn from its seed alone, survives its file, and leaves out only what it says."""
+"""Tests for drawing scenarios from a seed, serializing them, and omitting parts of them."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ SCENARIOS = st.builds(
 
 
 @given(SCENARIOS)
-def test_a_scenario_survives_its_text(scenario):
+def test_scenario_round_trips_through_json(scenario):
     assert Scenario.from_json(scenario.to_json()) == scenario
 
 
 @given(st.integers())
-def test_what_a_seed_draws_is_valid_and_always_the_same(seed):
+def test_drawn_scenario_is_valid_and_deterministic(seed):
     scenario = draw_scenario(seed)
 
     assert scenario == draw_scenario(seed)
@@ -99,19 +99,19 @@ def test_what_a_seed_draws_is_valid_and_always_the_same(seed):
         ({"version": 99}, "scenario must be a JSON object with version 1"),
     ],
 )
-def test_nonsense_in_a_file_is_refused(tmp_path, change, text):
+def test_invalid_field_in_a_scenario_file_is_rejected(tmp_path, change, text):
     values = {**json.loads(draw_scenario(1).to_json()), "policy": "random", "policy_parameters": {}, **change}
     path = tmp_path / "scenario.json"
     path.write_text(json.dumps(values))
 
-    with pytest.raises(ConfigError) as refused:
+    with pytest.raises(ConfigError) as caught:
         load_scenario(path)
-    assert text in str(refused.value)
-    assert str(path) in str(refused.value)
+    assert text in str(caught.value)
+    assert str(path) in str(caught.value)
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "7", "null"])
-def test_a_file_that_is_no_scenario_is_refused(tmp_path, text):
+def test_file_without_a_json_object_is_rejected(tmp_path, text):
     path = tmp_path / "scenario.json"
     path.write_text(text)
 
@@ -119,46 +119,47 @@ def test_a_file_that_is_no_scenario_is_refused(tmp_path, text):
         load_scenario(path)
 
 
-def test_leaving_out_a_strike_or_a_fault_moves_no_other_strike():
+def test_omitting_an_injection_or_a_fault_does_not_shift_other_injections():
     faults = (FaultSpec("crash", 1.0, 0.3), FaultSpec("freeze", 1.0, 0.2), FaultSpec("slow disk", 1.0, 0.2))
     scenario = Scenario(seed=5, servers=3, seconds=12.0, clients=(), faults=faults)
-    whole = run_scenario(scenario)
-    kept = tuple(strike for fault, strike in whole.strikes if fault == 0 and strike % 2)
+    original = run_scenario(scenario)
+    kept = tuple(strike for fault, strike in original.strikes if fault == 0 and strike % 2)
     fewer = replace(scenario, faults=(replace(faults[0], only=kept), replace(faults[1], only=()), faults[2]))
     part = run_scenario(fewer)
 
-    def struck(result):
+    def injection_times(result):
         return {tuple(details): time for time, _, what, *details in result.events if what == "fault"}
 
-    before, after = struck(whole), struck(part)
+    before, after = injection_times(original), injection_times(part)
     assert 0 < len(kept) < sum(1 for name, _ in before if name == "crash")
     assert [strike for name, strike in after if name == "crash"] == list(kept)
     assert not any(name == "freeze" for name, _ in after)
     assert any(name == "slow disk" for name, _ in after)
     for strike, time in after.items():
-        assert before[strike] == pytest.approx(time, abs=0.01)  # a thread that was running goes first
+        # A thread that is already running may delay the injection slightly.
+        assert before[strike] == pytest.approx(time, abs=0.01)
 
 
-def test_a_recorder_changes_nothing():
+def test_recorder_does_not_change_the_digest():
     scenario = replace(draw_scenario(1, seconds=1.0), preempt_lines=0.0)
 
     assert run_scenario(scenario).digest == run_scenario(scenario, recorder=Recorder()).digest
 
 
-class LoudFsm(KvFsm):
+class ExitingFsm(KvFsm):
     def apply(self, log):
         raise SystemExit("no")
 
 
-def threads_at_work():
+def busy_threads():
     threads = [thread for thread in threading.enumerate() if thread.name.startswith("pyraft-sim-")]
     return len(threads) - len(workers._idle_workers)
 
 
-def test_a_failed_run_leaves_no_thread_at_work():
-    before = threads_at_work()
+def test_failed_run_leaves_no_busy_threads():
+    before = busy_threads()
 
-    result = run_scenario(Scenario(seed=1, servers=3, seconds=3.0), LoudFsm)
+    result = run_scenario(Scenario(seed=1, servers=3, seconds=3.0), ExitingFsm)
 
-    assert result.promise
-    assert threads_at_work() <= before
+    assert result.invariant
+    assert busy_threads() <= before

@@ -1,4 +1,4 @@
-"""Clients with sessions in the simulator: answers get lost, requests are sent twice and come late."""
+"""Session clients for the simulator, with lost responses and duplicated or delayed requests."""
 
 import random
 from collections import deque
@@ -9,10 +9,10 @@ from pyraft.store.extensions import do, open_session
 
 
 class SessionClient:
-    """Sends commands of one session in order, several at a time, and repeats what is not answered.
+    """A client that pipelines the commands of one session in order and retries those without a response.
 
     Attributes:
-        answers: the stored answers by number, each of them that ever came.
+        answers: Every encoded response that the client received, by sequence number.
     """
 
     def __init__(self, world, name, make_command, with_session=True):
@@ -20,25 +20,25 @@ class SessionClient:
         self.with_session = with_session
         self.session, self.number, self.server = 0, 0, "n1"
         self.answers, self.sent = {}, {}
-        self.open = deque()  # numbers without an answer
-        self.asked, self.deadline = [], 0.0
+        self.open = deque()  # sequence numbers that have no response yet
+        self.in_flight, self.deadline = [], 0.0
 
     @property
     def is_done(self):
-        return not self.open and not self.asked
+        return not self.open and not self.in_flight
 
     def step(self):
         now, rng = self.world.cluster.now, self.world.rng
-        if self.asked:
-            if now < self.deadline and not all(future.done() for _, future in self.asked):
+        if self.in_flight:
+            if now < self.deadline and not all(future.done() for _, future in self.in_flight):
                 return
-            for number, future in self.asked:
-                self.look(number, future)
-            self.asked = []
+            for number, future in self.in_flight:
+                self.handle_response(number, future)
+            self.in_flight = []
         if self.with_session and not self.session:
             self.send([(0, b"", open_session(30))])
             return
-        while self.world.goes_on and len(self.open) < rng.randrange(1, 6):
+        while self.world.is_running and len(self.open) < rng.randrange(1, 6):
             self.number += 1
             self.sent[self.number] = self.make_command(f"{self.name}.{self.number}")
             self.open.append(self.number)
@@ -55,8 +55,8 @@ class SessionClient:
                 ]
             )
 
-    def look(self, number, future):
-        if not future.done() or self.world.rng.random() < 0.1:  # the answer is lost
+    def handle_response(self, number, future):
+        if not future.done() or self.world.rng.random() < 0.1:  # simulate a lost response
             return
         error = future.exception()
         if isinstance(error, NotLeaderError) and error.leader_id:
@@ -67,7 +67,7 @@ class SessionClient:
         try:
             value = read_answer(answer)
         except RaftError:
-            return  # out of order, for one before it got lost
+            return  # rejected as out of order because an earlier command was lost
         if number == 0:
             self.session = value
             return
@@ -85,32 +85,32 @@ class SessionClient:
             if future is None:
                 self.server = rng.choice(list(world.cluster.servers))
                 break
-            self.asked.append((number, future))
+            self.in_flight.append((number, future))
             if number and rng.random() < 0.1:
                 world.late.append((world.cluster.now + rng.uniform(0.1, 4), self, number, data, extensions))
 
 
-class World:
-    """Clients, a cluster, and what happens to both."""
+class SessionWorkload:
+    """A set of session clients and the faults injected into their cluster."""
 
     def __init__(self, cluster, seed, make_command, clients=3, seconds=4.5, with_session=True):
         self.cluster, self.rng = cluster, random.Random(seed)
         self.late, self.repeated = [], []
-        self.goes_on, self.end = True, cluster.now + seconds
+        self.is_running, self.end = True, cluster.now + seconds
         self.clients = [SessionClient(self, f"c{n}", make_command, with_session) for n in range(clients)]
 
     def run(self):
-        """Until every command was answered."""
+        """Run the simulation until every command has received a response."""
         next_fault = 1.0
-        while self.goes_on or not all(client.is_done for client in self.clients):
+        while self.is_running or not all(client.is_done for client in self.clients):
             self.cluster.run(0.01)
             now = self.cluster.now
             if now > self.end + 60:
-                raise AssertionError("commands stay unanswered although nothing is wrong")
-            if self.goes_on and now > self.end:
-                self.goes_on = False
-                self.mend()
-            elif self.goes_on and now > next_fault:
+                raise AssertionError("commands received no response although all faults were healed")
+            if self.is_running and now > self.end:
+                self.is_running = False
+                self.heal()
+            elif self.is_running and now > next_fault:
                 next_fault = now + 1.5
                 self.fault()
             for client in self.clients:
@@ -141,12 +141,12 @@ class World:
         except RaftError:
             return None
 
-    def mend(self):
+    def heal(self):
         self.cluster.heal()
         self.cluster.revive_all()
 
     def fault(self):
-        self.mend()
+        self.heal()
         victim = self.cluster.current_leader() or self.rng.choice(list(self.cluster.servers.values()))
         match self.rng.choice(["crash", "power", "partition", "freeze", "calm"]):
             case "crash":

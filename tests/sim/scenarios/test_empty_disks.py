@@ -1,4 +1,4 @@
-"""Stories of servers that came with an empty disk: whoever is needed to go on must not wait for ever."""
+"""Scenarios in which a server starts with an empty disk and the cluster needs its vote to make progress."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pyraft.testing.faults.targeted import leads
 from pyraft.testing.sim_kv import encode_command
 
 
-class OneBegins(SimCluster):
-    """Only n1 is given the list of members."""
+class SingleBootstrapCluster(SimCluster):
+    """A cluster in which only n1 is bootstrapped with the initial configuration."""
 
     def _bootstrap(self, server):
         if server.id == "n1":
@@ -23,28 +23,28 @@ def put(cluster, key):
     return cluster.apply(encode_command(key, ("put", "1")))
 
 
-def end_alone(cluster, unheard=0):
-    """n1 works with n2 while n3 is not there yet, then n2 goes down and n1 steps down."""
+def leave_n1_without_quorum(cluster, unreplicated=0):
+    """Commit a write on n1 and n2 while n3 is down, then crash n2 so that n1 steps down."""
     n1, n2, n3 = cluster.servers.values()
     cluster.crash(n3)
     assert cluster.leader() is n1
     put(cluster, "a")
     cluster.run(1)
     cluster.crash(n2)
-    futures = [n1.raft.apply(encode_command("lost", ("put", str(i)))) for i in range(unheard)]
+    futures = [n1.raft.apply(encode_command("lost", ("put", str(i)))) for i in range(unreplicated)]
     cluster.run_until(lambda: not leads(n1), 20)
     assert all(future.exception(0) for future in futures)
     return n1, n2, n3
 
 
-def test_the_only_survivor_with_an_acknowledged_command_stands_though_it_came_late():
-    with OneBegins(3, 5) as cluster:
-        n1, n2, n3 = end_alone(cluster)
+def test_late_voter_campaigns_if_it_is_the_only_survivor_with_an_acknowledged_write():
+    with SingleBootstrapCluster(3, 5) as cluster:
+        n1, n2, n3 = leave_n1_without_quorum(cluster)
         cluster.restart(n3)
         cluster.run_until(lambda: leads(n1), 30)
         acknowledged = n1.raft.apply(encode_command("x", ("put", "1")))
         assert cluster.scheduler.wait_until(acknowledged.done, cluster.now + 20.0)
-        assert n3.raft.commit_index < n1.raft.commit_index  # it has not heard that yet
+        assert n3.raft.commit_index < n1.raft.commit_index  # n3 has not learned of the commit yet
         cluster.crash(n1)
         cluster.restart(n2)
 
@@ -52,12 +52,12 @@ def test_the_only_survivor_with_an_acknowledged_command_stands_though_it_came_la
         assert cluster.apply(encode_command("x", ("get",))) == "1"
 
 
-def test_a_late_voter_does_not_wait_for_what_its_lost_leader_never_committed():
-    with OneBegins(3, 5) as cluster:
-        n1, n2, n3 = end_alone(cluster, unheard=3)
+def test_late_voter_does_not_wait_for_uncommitted_entries_of_a_crashed_leader():
+    with SingleBootstrapCluster(3, 5) as cluster:
+        n1, n2, n3 = leave_n1_without_quorum(cluster, unreplicated=3)
         cluster.restart(n3)
         assert cluster.scheduler.wait_until(
-            lambda: cluster.judge.seen(n3.id).ballot.newborn is not None, cluster.now + 30.0
+            lambda: cluster.checker.seen(n3.id).ballot.newborn is not None, cluster.now + 30.0
         )
         cluster.crash(n1)
         cluster.restart(n2)
@@ -65,10 +65,10 @@ def test_a_late_voter_does_not_wait_for_what_its_lost_leader_never_committed():
         assert cluster.leader(60) is n2
 
 
-def test_a_late_voter_with_a_part_of_what_its_lost_leader_had_begun_stands():
-    """It has more than the other one, and less than the leader's first entry."""
-    with OneBegins(3, 5, config=Config(max_append_entries=1, max_inflight_appends=1)) as cluster:
-        n1, n2, n3 = end_alone(cluster, unheard=6)
+def test_late_voter_with_part_of_a_crashed_leaders_uncommitted_entries_campaigns():
+    """The log of n3 is longer than that of n2, but ends before the first entry of the leader's term."""
+    with SingleBootstrapCluster(3, 5, config=Config(max_append_entries=1, max_inflight_appends=1)) as cluster:
+        n1, n2, n3 = leave_n1_without_quorum(cluster, unreplicated=6)
         cluster.restart(n3)
         assert cluster.scheduler.wait_until(
             lambda: n2.disk.last_index < n3.disk.last_index < n1.disk.last_index - 1, cluster.now + 30.0
@@ -79,8 +79,8 @@ def test_a_late_voter_with_a_part_of_what_its_lost_leader_had_begun_stands():
         assert cluster.leader(60) is n3
 
 
-class FirstEntries:
-    """Sees when a server's log is begun."""
+class FirstEntryCounter:
+    """A network observer that counts AppendEntries requests that carry the first log entry."""
 
     def __init__(self):
         self.sent = 0
@@ -93,8 +93,8 @@ class FirstEntries:
         pass
 
 
-def test_an_empty_disk_in_place_of_an_empty_one_does_not_go_by_members_of_long_ago():
-    """n1 began the cluster alone: by the first entry its own vote is a majority."""
+def test_server_wiped_twice_does_not_campaign_under_an_obsolete_configuration():
+    """The first log entry names n1 as the only voter, so under that configuration its own vote is a quorum."""
     with SimCluster(1, 5, config=Config(max_append_entries=1, max_inflight_appends=1)) as cluster:
         n1, n2 = cluster.leader(), cluster.add_server()
         n1.raft.add_voter(n2.id, n2.address).result(20)
@@ -102,7 +102,7 @@ def test_an_empty_disk_in_place_of_an_empty_one_does_not_go_by_members_of_long_a
         cluster.run_until(lambda: leads(n2))
         put(cluster, "x")
         cluster.renew(n1)
-        first = FirstEntries()
+        first = FirstEntryCounter()
         cluster.network.watchers.append(first)
         cluster.scheduler.spawn("operator", lambda: n2.raft.add_voter(n1.id, n1.address), n2.group)
         assert cluster.scheduler.wait_until(lambda: first.sent, cluster.now + 20.0)
@@ -118,7 +118,7 @@ def test_an_empty_disk_in_place_of_an_empty_one_does_not_go_by_members_of_long_a
 
 
 @pytest.mark.parametrize("from_snapshot", [False, True], ids=["log", "snapshot"])
-def test_a_wiped_server_that_is_killed_as_it_has_caught_up_votes(from_snapshot):
+def test_wiped_server_that_crashes_just_after_catching_up_votes(from_snapshot):
     with SimCluster(3, 3, config=Config(trailing_logs=0)) as cluster:
         leader = cluster.leader()
         for key in "abcde":
@@ -129,12 +129,12 @@ def test_a_wiped_server_that_is_killed_as_it_has_caught_up_votes(from_snapshot):
         wiped, other = (s for s in cluster.servers.values() if s is not leader)
         cluster.wipe(wiped)
         cluster.restart(wiped)
-        cluster.slow_disk(wiped, 0.05)  # it dies between two writes
+        cluster.slow_disk(wiped, 0.05)  # makes the crash fall between two writes
         end = leader.raft.last_index
         assert cluster.scheduler.wait_until(
             lambda: wiped.disk.snapshots or wiped.disk.last_index == end, cluster.now + 20.0
         )
-        assert cluster.judge.seen(wiped.id).ballot.newborn is not None
+        assert cluster.checker.seen(wiped.id).ballot.newborn is not None
         assert bool(wiped.disk.snapshots) is from_snapshot
         cluster.restart(wiped)
         cluster.slow_disk(wiped, 0)

@@ -1,4 +1,4 @@
-"""Whole clusters under faults: each command of a session counts once, and its answer never changes."""
+"""Tests that, under faults, each session command is applied exactly once and its response never changes."""
 
 import msgpack
 import pytest
@@ -7,13 +7,13 @@ from pyraft import FSM, Config, Log, Sessions, Store
 from pyraft.store import commands, read_answer
 from pyraft.store.extensions import do, open_session
 from pyraft.testing import SimCluster
-from tests.sim.scenarios.session_workload import World
+from tests.sim.scenarios.session_workload import SessionWorkload
 
 SMALL_LOGS = Config(snapshot_threshold=40, snapshot_interval=1.0, trailing_logs=20)
 
 
 class Names(FSM):
-    """A list that each command adds a name to; the answer is its place."""
+    """A state machine that appends each command to a list and returns its one-based position."""
 
     def __init__(self):
         self.names = []
@@ -32,35 +32,35 @@ class Names(FSM):
 def run(seed, with_session=True, seconds=4.0):
     fsm = lambda: Sessions(Names())  # noqa: E731
     with SimCluster(servers=3, seed=seed, fsm=fsm, config=SMALL_LOGS) as cluster:
-        world = World(cluster, seed, str.encode, with_session=with_session, seconds=seconds)
-        world.run()
+        workload = SessionWorkload(cluster, seed, str.encode, with_session=with_session, seconds=seconds)
+        workload.run()
         names = list(cluster.leader().fsm.fsm.names)
         cluster.check()
-    return world, names
+    return workload, names
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_each_command_counts_once_and_in_order_and_is_always_answered_alike(seed):
-    world, names = run(seed)
+def test_commands_are_applied_once_in_order_and_retries_get_the_same_response(seed):
+    workload, names = run(seed)
 
-    places = {name: place for place, name in enumerate(names, 1)}
-    assert len(places) == len(names), "a command was applied twice"
-    for client in world.clients:
+    positions = {name: position for position, name in enumerate(names, 1)}
+    assert len(positions) == len(names), "a command was applied twice"
+    for client in workload.clients:
         sent = list(client.sent.values())
         assert len(sent) > 10
         assert [name for name in names if name in set(sent)] == sent
         for number, answers in client.answers.items():
             (value,) = {read_answer(answer) for answer in answers if answer[1:2] == b"\x00"}
-            assert value == places[client.sent[number]]
+            assert value == positions[client.sent[number]]
 
 
-def test_the_same_faults_double_commands_that_have_no_session():
+def test_same_faults_duplicate_commands_without_a_session():
     _, names = run(1, with_session=False, seconds=2.0)
 
     assert len(set(names)) < len(names)
 
 
-def test_a_simulated_cluster_takes_entries_with_extensions():
+def test_simulated_cluster_accepts_entries_with_extensions():
     def draw_command(rng):
         key = rng.choice("abc")
         return Log(data=commands.write({key: b"%d" % rng.randrange(99)}), extensions=do())

@@ -1,4 +1,4 @@
-"""A voter loses its disk and restarts as a joining server, which has no member list to ask about its past."""
+"""Tests for a voter that loses its disk and restarts as a joining server, with no member list to query."""
 
 from __future__ import annotations
 
@@ -36,7 +36,11 @@ def problems(server):
 
 
 def lose_one_of_two_copies(cluster):
-    """Commit a write on two of three servers, stop one, and wipe the other.  Return the stopped and the stale one."""
+    """Commit a write on two of three servers, crash the leader, and wipe the other copy.
+
+    Returns:
+        The crashed leader and the server that missed the write.
+    """
     put(cluster, "old")
     leader = cluster.leader()
     wiped, stale = (server for server in cluster.servers.values() if server is not leader)
@@ -50,7 +54,7 @@ def lose_one_of_two_copies(cluster):
 
 
 @both_kinds_of_vote
-def test_it_does_not_elect_a_candidate_that_lacks_an_acknowledged_write(pre_vote):
+def test_joining_server_rejects_a_candidate_that_lacks_an_acknowledged_write(pre_vote):
     with start(3, pre_vote) as cluster:
         stopped, stale = lose_one_of_two_copies(cluster)
         term = stale.raft.term
@@ -65,7 +69,7 @@ def test_it_does_not_elect_a_candidate_that_lacks_an_acknowledged_write(pre_vote
         cluster.check()
 
 
-def test_it_does_not_vote_if_the_candidate_does_not_report_its_voters(monkeypatch):
+def test_joining_server_rejects_a_candidate_that_does_not_report_its_voters(monkeypatch):
     with start(3, True) as cluster:
         _, stale = lose_one_of_two_copies(cluster)
         node = stale.raft._node
@@ -86,7 +90,7 @@ def test_it_does_not_vote_if_the_candidate_does_not_report_its_voters(monkeypatc
 
 
 @both_kinds_of_vote
-def test_it_elects_the_only_other_voter(pre_vote):
+def test_joining_server_elects_the_only_other_voter(pre_vote):
     with start(2, pre_vote) as cluster:
         put(cluster, "acknowledged")
         survivor = cluster.leader()
@@ -100,14 +104,14 @@ def test_it_elects_the_only_other_voter(pre_vote):
         assert cluster.leader() is survivor
 
 
-def test_it_votes_like_any_other_server_once_it_has_the_log():
+def test_joining_server_votes_normally_once_it_has_caught_up():
     with start(3, True) as cluster:
         put(cluster, "acknowledged")
         leader = cluster.leader()
         wiped = next(server for server in cluster.servers.values() if server is not leader)
         rejoin_with_empty_disk(cluster, wiped)
         cluster.run_until(lambda: wiped.raft.commit_index == leader.raft.commit_index)
-        cluster.block(leader, wiped)  # it misses the next write, so it can vote but cannot win
+        cluster.block(leader, wiped)  # the wiped server misses the next write, so it can vote but cannot win
         put(cluster, "later")
         cluster.crash(leader)
 

@@ -1,4 +1,4 @@
-"""Stories of who is to keep its office, and who is to get it."""
+"""Scenarios that test which server keeps or gains leadership."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pyraft.errors import TransferFailedError
 from pyraft.testing import SimCluster
 
 
-def test_an_order_to_stand_does_not_leave_after_the_transfer_has_failed():
+def test_timeout_now_is_not_sent_after_the_transfer_has_failed():
     with SimCluster(3, seed=4) as cluster:
         leader = cluster.leader()
         term = leader.raft.term
@@ -26,8 +26,12 @@ def test_an_order_to_stand_does_not_leave_after_the_transfer_has_failed():
 
 
 @pytest.mark.parametrize("seed", [12, 31])
-def test_one_that_stands_again_and_again_and_hears_nobody_keeps_no_other_from_leading(seed):
-    """Without pre-votes it gets every vote; whoever gave one waits, and by chance it is not always longer."""
+def test_repeated_campaigns_behind_a_one_way_partition_do_not_prevent_an_election(seed):
+    """Without pre-vote, the partitioned server is granted every vote but never receives the responses.
+
+    Each granted vote resets the voter's election timer. Because timeouts are random, a voter's timer
+    eventually expires first.
+    """
     quick = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.15, pre_vote=False)
     with SimCluster(3, seed, config=quick) as cluster:
         deaf = cluster.leader()

@@ -1,4 +1,4 @@
-"""Stories of a cluster's life, each a few virtual seconds long."""
+"""Basic scenarios of elections, crashes, snapshots and reads, each a few virtual seconds long."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def get(cluster, key):
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3, 5])
-def test_a_cluster_elects_a_leader_and_applies_commands(start, servers):
+def test_cluster_elects_a_leader_and_applies_commands(start, servers):
     cluster = start(servers=servers, seed=servers)
 
     put(cluster, "x", "1")
@@ -45,7 +45,7 @@ def test_a_cluster_elects_a_leader_and_applies_commands(start, servers):
     cluster.check()
 
 
-def test_what_was_acknowledged_survives_a_power_cut_of_every_server(start):
+def test_acknowledged_write_survives_power_loss_on_every_server(start):
     cluster = start(servers=3, seed=1)
     put(cluster, "x", "1")
 
@@ -58,27 +58,27 @@ def test_what_was_acknowledged_survives_a_power_cut_of_every_server(start):
     cluster.check()
 
 
-def test_a_leader_that_is_cut_off_steps_down_and_what_it_appended_alone_is_replaced(start):
+def test_partitioned_leader_steps_down_and_its_uncommitted_entries_are_replaced(start):
     cluster = start(servers=5, seed=2)
     put(cluster, "x", "old")
     old = cluster.leader()
 
     cluster.partition([old])
-    lonely = old.raft.apply(encode_command("x", ("put", "lost")))
+    unreplicated = old.raft.apply(encode_command("x", ("put", "lost")))
     cluster.run(5)
     new = cluster.leader()
     put(cluster, "x", "new")
 
     assert new is not old
     assert old.raft.state.value != "Leader"
-    assert "LeadershipLost" in type(lonely.exception(1)).__name__
+    assert "LeadershipLost" in type(unreplicated.exception(1)).__name__
     cluster.heal()
     cluster.run(2)
-    assert cluster.judge.coverage["uncommitted suffix replaced"] == 1
+    assert cluster.checker.coverage["uncommitted suffix replaced"] == 1
     cluster.check()
 
 
-def test_a_frozen_leader_is_replaced_and_follows_when_it_wakes(start):
+def test_paused_leader_is_replaced_and_becomes_a_follower_when_it_resumes(start):
     cluster = start(servers=3, seed=3)
     old = cluster.leader()
 
@@ -93,7 +93,7 @@ def test_a_frozen_leader_is_replaced_and_follows_when_it_wakes(start):
     cluster.check()
 
 
-def test_a_server_with_a_new_disk_comes_back_and_catches_up(start):
+def test_wiped_server_rejoins_and_catches_up(start):
     cluster = start(servers=3, seed=4)
     put(cluster, "x", "1")
     victim = next(s for s in cluster.servers.values() if s is not cluster.leader())
@@ -106,7 +106,7 @@ def test_a_server_with_a_new_disk_comes_back_and_catches_up(start):
     cluster.check()
 
 
-def test_a_server_with_a_new_disk_asks_again_when_it_crashed_before_it_had_heard_all(start):
+def test_wiped_server_repeats_discovery_after_crashing_during_it(start):
     cluster = start(servers=3, seed=4)
     leader = cluster.leader()
     victim, other = (s for s in cluster.servers.values() if s is not leader)
@@ -119,14 +119,14 @@ def test_a_server_with_a_new_disk_asks_again_when_it_crashed_before_it_had_heard
     cluster.restart(victim)
     cluster.freeze(leader)
     cluster.heal()
-    cluster.run(5)  # what it promised in its former life is not known as long as the leader says nothing
+    cluster.run(5)  # the wiped server cannot learn what it acknowledged earlier while the leader is paused
 
     assert other.raft.state.value == "Candidate"
     cluster.thaw(leader)
     cluster.check()
 
 
-def test_a_disk_that_stalls_causes_a_failover(start):
+def test_stalled_disk_causes_a_failover(start):
     cluster = start(servers=3, seed=5)
     old = cluster.leader()
 
@@ -151,10 +151,10 @@ def test_clients_see_a_linearizable_store(start):
     assert len(cluster.history) > 50
 
 
-def test_the_judge_finds_a_state_machine_that_is_not_deterministic(start):
+def test_checker_detects_a_nondeterministic_state_machine(start):
     made = []
 
-    class Sloppy(KvFsm):
+    class NondeterministicFsm(KvFsm):
         def __init__(self):
             super().__init__()
             made.append(self)
@@ -165,7 +165,7 @@ def test_the_judge_finds_a_state_machine_that_is_not_deterministic(start):
                 self.data["x"] = "mine"
             return result
 
-    cluster = start(servers=3, seed=7, fsm=Sloppy)
+    cluster = start(servers=3, seed=7, fsm=NondeterministicFsm)
     put(cluster, "x", "1")
 
     with pytest.raises(AssertionError, match=r"I5: the states of n\d and n\d differ"):
@@ -182,16 +182,16 @@ def test_the_judge_finds_a_state_machine_that_is_not_deterministic(start):
         ({"faults": ["crash"]}, "must be an instance of a Fault class .*, got 'crash'"),
     ],
 )
-def test_bad_arguments_are_refused_at_once(arguments, text):
+def test_invalid_arguments_are_rejected_immediately(arguments, text):
     with pytest.raises(ConfigError, match=text):
         SimCluster(**arguments)
 
 
-class LosesSnapshots:
-    """Loses the first ``count`` InstallSnapshots, and nothing else: no heartbeat is missed.
+class SnapshotDropper:
+    """A network observer that drops the first ``count`` InstallSnapshot requests but no heartbeats.
 
     Attributes:
-        lost_at: the instant of each.
+        lost_at: The virtual time of each drop.
     """
 
     def __init__(self, cluster, count):
@@ -204,17 +204,17 @@ class LosesSnapshots:
         if len(self.lost_at) < self.count and isinstance(request, InstallSnapshotRequest):
             self.lost_at.append(cluster.now)
             cluster.network.conditions.loss = 1.0
-            cluster.scheduler.call_at(cluster.now, self.relent)
+            cluster.scheduler.call_at(cluster.now, self.stop_dropping)
 
-    def relent(self):
+    def stop_dropping(self):
         self.cluster.network.conditions.loss = 0.0
 
     def response_sent(self, src, dst, request, response):
         pass
 
 
-def test_a_snapshot_that_nobody_knows_to_be_lost_is_sent_again_while_heartbeats_go_on(start):
-    """A path that swallows the packets of one connection, while those of another arrive."""
+def test_silently_dropped_snapshot_is_resent_while_heartbeats_succeed(start):
+    """The network drops the packets of one connection while it delivers those of another."""
     config = Config(snapshot_interval=0.1, snapshot_threshold=1, trailing_logs=0)
     cluster = start(servers=3, seed=41, config=config)
     leader = cluster.leader()
@@ -225,51 +225,51 @@ def test_a_snapshot_that_nobody_knows_to_be_lost_is_sent_again_while_heartbeats_
     cluster.run(1)
     others = [server for server in cluster.servers.values() if server is not late]
     for server in others:
-        cluster.crash(server)  # so that nobody has the entries in memory any more
+        cluster.crash(server)  # clears the in-memory log cache, which forces a snapshot transfer
     for server in others:
         cluster.restart(server)
     cluster.run_until(lambda: any(server.raft.state.value == "Leader" for server in others))
 
-    # The first is known to be lost: its receiver was away before.
-    loser = LosesSnapshots(cluster, count=2)
-    cluster.network.watchers.append(loser)
+    # The leader detects the first loss quickly because the receiver was unreachable before.
+    dropper = SnapshotDropper(cluster, count=2)
+    cluster.network.watchers.append(dropper)
     cluster.network.snapshot_chunk_bytes = (
         1 << 20
-    )  # all at once: a later piece that arrives would tell of the loss
+    )  # a single chunk, because the arrival of a later chunk would reveal the loss
     cluster.network.conditions.knows_of_breaks = 0.0
     cluster.heal()
 
     cluster.run_until(lambda: len(late.fsm.data) == 30, timeout=DEAD_SECONDS + 10)
-    first, second = loser.lost_at
+    first, second = dropper.lost_at
     assert second - first < DEAD_SECONDS <= cluster.now - second
     cluster.check()
 
 
 @pytest.fixture
 def far_follower(start):
-    """A cluster whose servers are 20 ms apart, and a server that does not lead."""
+    """Return a cluster with a network delay of 20 ms, and one of its followers."""
     cluster = start(servers=3, seed=7)
     leader = cluster.leader()
     cluster.network.conditions = replace(cluster.network.conditions, delay=0.02)
     return cluster, next(server.raft for server in cluster.servers.values() if server is not leader)
 
 
-def test_reads_with_less_time_than_the_leader_is_away_do_not_starve_the_others(far_follower):
+def test_reads_with_a_timeout_below_the_round_trip_time_do_not_starve_other_reads(far_follower):
     cluster, follower = far_follower
 
-    def ask_again(ended):
+    def retry(ended):
         if isinstance(ended.exception(), ReadTimeoutError):
-            follower.read_index(timeout=0.03).add_done_callback(ask_again)
+            follower.read_index(timeout=0.03).add_done_callback(retry)
 
     for _ in range(3):
-        follower.read_index(timeout=0.03).add_done_callback(ask_again)
+        follower.read_index(timeout=0.03).add_done_callback(retry)
         cluster.run(0.01)
 
     cluster.run_until(follower.read_index().done, timeout=1)
     cluster.check()
 
 
-def test_a_read_ends_at_its_own_deadline_whatever_the_question_it_shares_waits_for(far_follower):
+def test_reads_that_share_a_request_time_out_at_their_own_deadlines(far_follower):
     cluster, follower = far_follower
     cluster.freeze(cluster.leader())
     began, ended = cluster.now, []
@@ -283,7 +283,7 @@ def test_a_read_ends_at_its_own_deadline_whatever_the_question_it_shares_waits_f
     assert not patient.done()
 
 
-def test_a_read_that_comes_during_a_round_is_asked_about_right_after_it(far_follower):
+def test_read_that_arrives_during_a_round_starts_the_next_round_without_delay(far_follower):
     cluster, _ = far_follower
     ended = []
 

@@ -1,4 +1,7 @@
-"""A server whose snapshot is of an older version takes its leader's checksum over, and a snapshot meanwhile."""
+"""Tests for a follower that takes a snapshot while it adopts the leader's log checksum.
+
+A follower adopts the checksum when its own snapshot was written by an older version and contains none.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ def put(cluster, count):
 
 
 def follower_of_an_older_version(cluster):
-    """Its snapshot has no checksum and its log is compacted, so it counts from that snapshot on."""
+    """Return a follower with a compacted log whose checksum starts at a snapshot that contains no checksum."""
     leader = cluster.leader()
     server = next(one for one in cluster.servers.values() if one is not leader)
     put(cluster, 12)
@@ -38,8 +41,8 @@ def follower_of_an_older_version(cluster):
     return server
 
 
-def describe_in_the_middle_of_the_take_over(cluster, checksum, monkeypatch):
-    """The snap thread looks when the count says where the leader's begins, and still has its own values."""
+def read_checksum_during_adoption(cluster, checksum, monkeypatch):
+    """Make the snapshot thread read the checksum while it has the leader's start index but its old values."""
     upto, is_power, described = RunningChecksum.upto, log_checksum._is_power, []
     scheduler = cluster.scheduler
 
@@ -59,13 +62,13 @@ def describe_in_the_middle_of_the_take_over(cluster, checksum, monkeypatch):
     monkeypatch.setattr(log_checksum, "_is_power", held)
 
 
-def tell_the_story(monkeypatch):
+def run_adoption_race(monkeypatch):
     with SimCluster(3, 1, config=Config(trailing_logs=8)) as cluster:
         server = follower_of_an_older_version(cluster)
         checksum = server.raft._state.log.checksum
         assert checksum.since
         with monkeypatch.context() as patch:
-            describe_in_the_middle_of_the_take_over(cluster, checksum, patch)
+            read_checksum_during_adoption(cluster, checksum, patch)
             snapshot = server.raft.snapshot()
             cluster.run(0.1)
             cluster.heal()
@@ -78,12 +81,12 @@ def tell_the_story(monkeypatch):
         cluster.check()
 
 
-def test_it_follows_again_after_a_restart(monkeypatch):
-    tell_the_story(monkeypatch)
+def test_follower_catches_up_after_a_restart(monkeypatch):
+    run_adoption_race(monkeypatch)
 
 
-def test_it_takes_its_cluster_for_another_where_the_snapshot_gets_parts_of_both_counts(monkeypatch):
+def test_follower_reports_a_foreign_log_if_the_snapshot_mixes_both_checksums(monkeypatch):
     monkeypatch.setattr(RunningChecksum, "_generation", property(lambda _: 0, lambda *_: None), raising=False)
 
     with pytest.raises(Violation, match="does not match the log of"):
-        tell_the_story(monkeypatch)
+        run_adoption_race(monkeypatch)

@@ -1,4 +1,4 @@
-"""Stories of changing members, of leadership handed over, and of reads, each a few virtual seconds long."""
+"""Scenarios of membership changes, leadership transfers and reads, each a few virtual seconds long."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ def put(cluster, key, value):
 
 
 def members(cluster):
-    return {server.id: server.suffrage for server in cluster.judge.members.servers}
+    return {server.id: server.suffrage for server in cluster.checker.members.servers}
 
 
-def change(cluster, ask):
-    """Have whoever leads make a change; ask again when its leadership ends."""
+def change(cluster, submit):
+    """Submit a membership change to the current leader, and retry if leadership changes."""
     while True:
         try:
-            return ask(cluster.leader().raft).result(20)
+            return submit(cluster.leader().raft).result(20)
         except (NotLeaderError, LeadershipLostError, RaftShutdownError):
             cluster.run(0.2)
 
@@ -72,23 +72,25 @@ def follower(cluster):
 
 
 @pytest.mark.parametrize("moves", [False, True])
-def test_churn_adds_no_twin_where_the_address_was_taken_when_it_looked(start, moves):
+def test_churn_does_not_add_a_second_server_at_an_address_that_was_in_use(start, moves):
     cluster = start(servers=3, seed=1)
     raft, moved = cluster.leader().raft, follower(cluster)
     put(cluster, "k", "1")
-    looked_at = raft.get_configuration()
+    stale_configuration = raft.get_configuration()
     if moves:
         raft.add_voter(moved.id, f"{moved.id}:7009").result(5)
-    looks_early = SimpleNamespace(get_configuration=lambda: looked_at, add_nonvoter=raft.add_nonvoter)
+    stale_raft = SimpleNamespace(
+        get_configuration=lambda: stale_configuration, add_nonvoter=raft.add_nonvoter
+    )
 
-    error = _add_twin(looks_early, moved.id, 1.0).exception(5)
+    error = _add_twin(stale_raft, moved.id, 1.0).exception(5)
 
     assert isinstance(error, ConfigError)
     assert ("changed since" in str(error)) == moves
     assert "twin" not in members(cluster)
 
 
-def test_a_cluster_of_one_grows_to_five_and_shrinks_back_under_clients(start):
+def test_cluster_grows_from_one_server_to_five_and_shrinks_back_under_load(start):
     cluster = start(servers=1, seed=1)
     cluster.client(rate=50)
     for _ in range(4):
@@ -104,7 +106,7 @@ def test_a_cluster_of_one_grows_to_five_and_shrinks_back_under_clients(start):
     assert len(cluster.history) > 50
 
 
-def test_a_server_gets_a_number_or_the_name_it_is_given(start):
+def test_add_server_uses_the_given_id_or_the_next_number(start):
     cluster = start(servers=2, seed=1)
 
     assert cluster.add_server("n3").id == "n3"
@@ -114,7 +116,7 @@ def test_a_server_gets_a_number_or_the_name_it_is_given(start):
             cluster.add_server(name)
 
 
-def test_a_leader_that_is_removed_commits_that_and_shuts_down(start):
+def test_removed_leader_commits_its_removal_and_shuts_down(start):
     cluster = start(servers=3, seed=2)
     old = cluster.leader()
 
@@ -124,13 +126,13 @@ def test_a_leader_that_is_removed_commits_that_and_shuts_down(start):
     assert old.raft.state is RaftState.SHUTDOWN
     assert old.raft.failure is None
     assert cluster.leader() is not old
-    assert cluster.judge.roster.has_left(old)
+    assert cluster.checker.roster.has_left(old)
     cluster.check()
     assert old.raft.state is RaftState.SHUTDOWN
-    assert cluster.judge.coverage["leader removed itself"] == 1
+    assert cluster.checker.coverage["leader removed itself"] == 1
 
 
-def test_a_leader_that_takes_its_own_vote_away_follows(start):
+def test_leader_that_demotes_itself_becomes_a_follower(start):
     cluster = start(servers=3, seed=3)
     old = cluster.leader()
 
@@ -142,10 +144,10 @@ def test_a_leader_that_takes_its_own_vote_away_follows(start):
     assert old.raft.state is RaftState.FOLLOWER
     cluster.run_until(lambda: old.fsm.data == {"x": "1"})
     cluster.check()
-    assert cluster.judge.coverage["leader demoted itself"] == 1
+    assert cluster.checker.coverage["leader demoted itself"] == 1
 
 
-def test_leadership_is_handed_over_under_load_and_nothing_refused_is_applied(start):
+def test_leadership_transfer_under_load_applies_no_rejected_command(start):
     cluster = start(servers=3, seed=4)
     cluster.client(rate=100, burst=10)
     cluster.client(rate=100)
@@ -156,10 +158,10 @@ def test_leadership_is_handed_over_under_load_and_nothing_refused_is_applied(sta
         cluster.run(0.3)
 
     cluster.check()
-    assert cluster.judge.coverage["candidate told to stand"] >= 5
+    assert cluster.checker.coverage["candidate told to stand"] >= 5
 
 
-def test_commands_are_refused_while_leadership_is_handed_to_a_server_that_is_cut_off(start):
+def test_commands_are_rejected_during_a_transfer_to_a_partitioned_server(start):
     cluster = start(servers=3, seed=5)
     leader, target = cluster.leader(), follower(cluster)
     cluster.partition([target])
@@ -177,7 +179,7 @@ def test_commands_are_refused_while_leadership_is_handed_to_a_server_that_is_cut
     assert leader.fsm.data == {"x": "2"}
 
 
-def test_a_server_that_was_removed_while_it_was_cut_off_disturbs_nobody(start):
+def test_server_removed_while_partitioned_does_not_disrupt_the_cluster(start):
     cluster = start(servers=3, seed=6)
     leader, removed = cluster.leader(), follower(cluster)
     cluster.partition([removed])
@@ -191,19 +193,19 @@ def test_a_server_that_was_removed_while_it_was_cut_off_disturbs_nobody(start):
 
     assert cluster.leader() is leader
     assert leader.raft.term == term
-    assert cluster.judge.coverage["removed server knocked"] > 0
+    assert cluster.checker.coverage["removed server knocked"] > 0
     cluster.check()
 
 
-def test_a_configuration_that_was_not_committed_is_rolled_back(start):
+def test_uncommitted_configuration_is_rolled_back(start):
     cluster = start(servers=3, seed=7)
     put(cluster, "x", "0")
-    old, stranger = cluster.leader(), cluster.add_server()
-    cluster.partition([old, stranger])
+    old, new_server = cluster.leader(), cluster.add_server()
+    cluster.partition([old, new_server])
 
-    future = old.raft.add_nonvoter(stranger.id, stranger.address)
+    future = old.raft.add_nonvoter(new_server.id, new_server.address)
     cluster.run(1)
-    pending = old.raft.get_configuration().result().find(stranger.id)
+    pending = old.raft.get_configuration().result().find(new_server.id)
     cluster.run_until(lambda: cluster.current_leader() not in (None, old))
     put(cluster, "x", "1")
     cluster.heal()
@@ -211,12 +213,12 @@ def test_a_configuration_that_was_not_committed_is_rolled_back(start):
 
     assert pending is not None
     assert isinstance(future.exception(1), LeadershipLostError)
-    assert old.raft.get_configuration().result().find(stranger.id) is None
-    assert cluster.judge.coverage["configuration rolled back"] == 1
+    assert old.raft.get_configuration().result().find(new_server.id) is None
+    assert cluster.checker.coverage["configuration rolled back"] == 1
     cluster.check()
 
 
-def test_two_operators_at_once_make_one_change_after_the_other(start):
+def test_concurrent_membership_changes_are_serialized(start):
     cluster = start(servers=3, seed=8)
     leader = cluster.leader()
     first, second = cluster.add_server(), cluster.add_server()
@@ -233,7 +235,7 @@ def test_two_operators_at_once_make_one_change_after_the_other(start):
     cluster.check()
 
 
-def test_a_voter_that_does_not_know_the_new_one_yet_votes_for_it(start):
+def test_voter_grants_a_vote_to_a_new_member_that_is_not_in_its_configuration_yet(start):
     cluster = start(servers=2, seed=1)
     put(cluster, "x", "1")
     leader, lagging, new = cluster.leader(), follower(cluster), cluster.add_server()
@@ -244,20 +246,21 @@ def test_a_voter_that_does_not_know_the_new_one_yet_votes_for_it(start):
     future.result(5)
     assert lagging.raft.get_configuration().result().find(new.id) is None
 
-    cluster.run(0.06)  # what was on its way is lost
+    cluster.run(0.06)  # lets the messages in flight be dropped
     cluster.crash(leader)
     cluster.heal()
 
-    assert cluster.leader(10) is new  # nobody else has the whole log, and two of three are there
+    # Only the new voter has the complete log, and two of three voters are up.
+    assert cluster.leader(10) is new
     cluster.check()
 
 
-def test_a_new_voter_that_cannot_be_reached_is_not_added_and_harms_nobody(start):
+def test_unreachable_voter_is_not_added_and_does_not_block_writes(start):
     cluster = start(servers=3, seed=9)
-    leader, stranger = cluster.leader(), cluster.add_server()
-    cluster.crash(stranger)
+    leader, new_server = cluster.leader(), cluster.add_server()
+    cluster.crash(new_server)
 
-    future = leader.raft.add_voter(stranger.id, stranger.address)
+    future = leader.raft.add_voter(new_server.id, new_server.address)
     put(cluster, "x", "1")
 
     assert isinstance(future.exception(30), EnqueueTimeoutError)
@@ -265,7 +268,7 @@ def test_a_new_voter_that_cannot_be_reached_is_not_added_and_harms_nobody(start)
     cluster.check()
 
 
-def test_a_server_moves_to_another_address_and_keeps_its_name(start):
+def test_server_changes_its_address_and_keeps_its_id(start):
     cluster = start(servers=3, seed=10)
     moved = follower(cluster)
     cluster.crash(moved)
@@ -276,12 +279,12 @@ def test_a_server_moves_to_another_address_and_keeps_its_name(start):
     put(cluster, "x", "1")
 
     cluster.run_until(lambda: moved.fsm.data == {"x": "1"})
-    assert cluster.judge.members.find(moved.id).address == moved.address
-    assert len(cluster.judge.members.voters) == 3
+    assert cluster.checker.members.find(moved.id).address == moved.address
+    assert len(cluster.checker.members.voters) == 3
     cluster.check()
 
 
-def test_a_server_is_moved_where_the_one_looks_for_it_that_alone_can_win(start):
+def test_check_moves_a_server_to_the_address_known_to_the_only_electable_server(start):
     cluster = start(servers=2, seed=10)
     leader = cluster.leader()
     other = follower(cluster)
@@ -290,20 +293,20 @@ def test_a_server_is_moved_where_the_one_looks_for_it_that_alone_can_win(start):
         "operator", lambda: leader.raft.add_voter(other.id, f"{other.id}:7001"), leader.group
     )
 
-    cluster.run(3)  # nobody else has that entry
+    cluster.run(3)  # no other server receives the configuration entry
     cluster.check()
 
     assert other.address == f"{other.id}:7001"
 
 
-def test_a_leader_that_was_frozen_answers_no_read_from_before(start):
+def test_resumed_stale_leader_does_not_serve_a_stale_read(start):
     cluster = start(servers=3, seed=11)
     put(cluster, "x", "old")
     old = cluster.leader()
     cluster.freeze(old)
     cluster.run_until(lambda: cluster.current_leader() not in (None, old))
     put(cluster, "x", "new")
-    acknowledged = len(cluster.judge.committed) - 1
+    acknowledged = len(cluster.checker.committed) - 1
 
     future = old.raft.read_index(5)
     cluster.thaw(old)
@@ -313,7 +316,7 @@ def test_a_leader_that_was_frozen_answers_no_read_from_before(start):
     cluster.check()
 
 
-def test_a_leader_that_was_frozen_is_not_confirmed(start):
+def test_verify_leader_fails_on_a_resumed_stale_leader(start):
     cluster = start(servers=3, seed=12)
     old = cluster.leader()
     cluster.freeze(old)
@@ -327,11 +330,11 @@ def test_a_leader_that_was_frozen_is_not_confirmed(start):
 
 
 @pytest.mark.parametrize("suffrage", ["voter", "nonvoter"])
-def test_every_member_can_read_what_was_acknowledged(start, suffrage):
+def test_every_member_reads_acknowledged_writes(start, suffrage):
     cluster = start(servers=3, seed=13)
     server = cluster.add_server()
-    ask = (lambda raft: raft.add_voter) if suffrage == "voter" else (lambda raft: raft.add_nonvoter)
-    change(cluster, lambda raft: ask(raft)(server.id, server.address))
+    submit = (lambda raft: raft.add_voter) if suffrage == "voter" else (lambda raft: raft.add_nonvoter)
+    change(cluster, lambda raft: submit(raft)(server.id, server.address))
     for number in range(5):
         put(cluster, "x", str(number))
         for one in cluster.servers.values():
@@ -340,17 +343,17 @@ def test_every_member_can_read_what_was_acknowledged(start, suffrage):
     cluster.check()
 
 
-def test_a_read_on_a_server_that_is_cut_off_times_out(start):
+def test_read_on_a_partitioned_server_times_out(start):
     cluster = start(servers=3, seed=14)
-    lonely = follower(cluster)
-    cluster.partition([lonely])
+    partitioned = follower(cluster)
+    cluster.partition([partitioned])
 
-    assert isinstance(lonely.raft.read_index(2).exception(10), ReadTimeoutError)
+    assert isinstance(partitioned.raft.read_index(2).exception(10), ReadTimeoutError)
     cluster.heal()
     cluster.check()
 
 
-def test_a_new_voter_is_brought_up_to_date_by_a_snapshot_alone(start):
+def test_new_voter_catches_up_from_a_snapshot_alone(start):
     config = Config(
         heartbeat_timeout=0.2,
         election_timeout=0.2,
@@ -369,11 +372,11 @@ def test_a_new_voter_is_brought_up_to_date_by_a_snapshot_alone(start):
 
     cluster.run_until(lambda: len(server.fsm.data) == 30)
     assert server.disk.first_index > 1 or server.disk.last_index == 0
-    assert cluster.judge.coverage["new voter had got a snapshot"] > 0
+    assert cluster.checker.coverage["new voter had got a snapshot"] > 0
     cluster.check()
 
 
-def test_a_removed_server_may_be_added_again_with_its_old_disk_or_an_empty_one(start):
+def test_removed_server_can_be_added_again_with_its_old_disk_or_an_empty_one(start):
     cluster = start(servers=3, seed=16)
     server = follower(cluster)
     for is_renewed in (False, True):
@@ -385,12 +388,12 @@ def test_a_removed_server_may_be_added_again_with_its_old_disk_or_an_empty_one(s
         put(cluster, "x", f"with {is_renewed}")
         cluster.run_until(lambda: server.fsm.data == {"x": f"with {is_renewed}"})  # noqa: B023
     cluster.check()
-    assert cluster.judge.coverage["removed server added again"] >= 2
+    assert cluster.checker.coverage["removed server added again"] >= 2
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_a_removed_server_with_an_empty_disk_does_not_go_by_members_of_long_ago(start, is_restarted):
-    """It began the cluster, alone: by the first entries that it gets back its own vote is a majority."""
+def test_readded_empty_server_does_not_campaign_under_an_obsolete_configuration(start, is_restarted):
+    """The server bootstrapped the cluster alone, so its own vote is a quorum under the first log entries."""
     cluster = start(servers=1, seed=20, config=replace(QUICK, **ONE_BY_ONE))
     first = cluster.leader()
     for number in range(20):
@@ -419,8 +422,8 @@ def test_a_removed_server_with_an_empty_disk_does_not_go_by_members_of_long_ago(
     cluster.check()
 
 
-def test_a_server_that_is_not_up_to_date_yet_votes_for_one_that_is(start):
-    """Of two voters both are needed: who has just come may not be the reason why nobody leads any more."""
+def test_server_that_is_still_catching_up_votes_for_an_up_to_date_candidate(start):
+    """With two voters the quorum is two, so no leader could be elected if the new voter withheld its vote."""
     cluster = start(servers=1, seed=21, config=replace(QUICK, **ONE_BY_ONE, catch_up_rounds=0))
     first, second = cluster.leader(), cluster.add_server()
     for number in range(40):
@@ -440,8 +443,8 @@ def test_a_server_that_is_not_up_to_date_yet_votes_for_one_that_is(start):
     cluster.check()
 
 
-def joins_slowly(cluster, leader, others=()):
-    """A voter that nobody waited for, and that has got a part of the log."""
+def add_lagging_voter(cluster, leader, others=()):
+    """Add a voter without waiting for it to catch up, and return it once it has part of the log."""
     new = cluster.add_server()
     for number in range(60):
         put(cluster, f"k{number}", "1")
@@ -453,38 +456,38 @@ def joins_slowly(cluster, leader, others=()):
     return new
 
 
-def leads_and_is_heard_by(leader, other, term):
+def is_leader_of(leader, other, term):
     ballot = other.raft._state.ballot
     return leader.raft.state is RaftState.LEADER and (other.raft.leader_id, ballot.term) == (leader.id, term)
 
 
-def test_a_new_voter_does_not_wait_for_what_only_a_lost_leader_had(start):
+def test_new_voter_does_not_wait_for_entries_that_only_a_crashed_leader_had(start):
     cluster = start(servers=2, seed=31, config=replace(QUICK, **ONE_BY_ONE, catch_up_rounds=0))
     first, second = cluster.leader(), follower(cluster)
-    new = joins_slowly(cluster, first, [second])
+    new = add_lagging_voter(cluster, first, [second])
     cluster.crash(first)
     cluster.crash(second)
     cluster.restart(first)
-    cluster.run_until(lambda: leads_and_is_heard_by(first, new, 3))
+    cluster.run_until(lambda: is_leader_of(first, new, 3))
     cluster.run(0.04)
 
-    cluster.crash(first)  # for good
+    cluster.crash(first)  # permanently
     cluster.restart(second)
     cluster.network.slow(second.address, new.address, 0.0)
 
     assert cluster.leader(20) is second
 
 
-def test_a_new_voter_does_not_wait_for_what_its_leader_had_not_written(start):
+def test_new_voter_does_not_wait_for_entries_that_its_leader_never_persisted(start):
     cluster = start(servers=1, seed=33, config=replace(QUICK, **ONE_BY_ONE, catch_up_rounds=0))
     first = cluster.leader()
-    new = joins_slowly(cluster, first)
+    new = add_lagging_voter(cluster, first)
     cluster.crash(first)
     cluster.run(1)
     cluster.restart(first)
     cluster.network.slow(first.address, new.address, 0.0)
     cluster.slow_disk(first, 0.08)
-    cluster.run_until(lambda: leads_and_is_heard_by(first, new, 3))
+    cluster.run_until(lambda: is_leader_of(first, new, 3))
 
     cluster.crash(first)
     cluster.slow_disk(first, 0.0)
@@ -495,7 +498,7 @@ def test_a_new_voter_does_not_wait_for_what_its_leader_had_not_written(start):
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_a_leader_that_gave_its_vote_back_unheard_stands_until_that_is_committed(start, is_removed):
+def test_leader_that_gave_up_its_vote_campaigns_until_the_change_is_committed(start, is_removed):
     cluster = start(servers=2, seed=19)
     old, other = cluster.leader(), follower(cluster)
     put(cluster, "x", "1")
@@ -510,28 +513,28 @@ def test_a_leader_that_gave_its_vote_back_unheard_stands_until_that_is_committed
 
     put(cluster, "x", "2")
     assert list(members(cluster)) == ([other.id] if is_removed else sorted([old.id, other.id]))
-    assert [server.id for server in cluster.judge.members.voters] == [other.id]
+    assert [server.id for server in cluster.checker.members.voters] == [other.id]
     cluster.check()
 
 
 def compact(cluster, server):
-    """The server takes a snapshot and drops all of its log."""
+    """Take a snapshot on ``server`` and wait until its entire log is compacted."""
     server.raft.snapshot().result(5)
     cluster.run_until(lambda: server.disk.last_index == 0)
 
 
-def catches_up(cluster, server):
+def wait_for_catch_up(cluster, server):
     last = cluster.leader().raft.last_index
     cluster.run_until(lambda: server.raft.applied_index >= last, 3)
 
 
-def test_a_server_whose_snapshot_is_ahead_of_the_leaders_is_added_again(start):
+def test_server_with_a_newer_snapshot_than_the_leader_can_be_added_again(start):
     cluster = start(servers=3, seed=18, config=replace(QUICK, trailing_logs=0))
     leader, server = cluster.leader(), follower(cluster)
     put(cluster, "x", "1")
     compact(cluster, leader)
     put(cluster, "x", "2")
-    catches_up(cluster, server)
+    wait_for_catch_up(cluster, server)
     compact(cluster, server)
 
     remove(cluster, server.id)
@@ -539,18 +542,18 @@ def test_a_server_whose_snapshot_is_ahead_of_the_leaders_is_added_again(start):
     cluster.revive(server)
     cluster.leader().raft.add_voter(server.id, server.address, timeout=3).result(5)
 
-    catches_up(cluster, server)
+    wait_for_catch_up(cluster, server)
     assert cluster.leader() is leader
-    assert "snapshot sent" not in cluster.judge.coverage
+    assert "snapshot sent" not in cluster.checker.coverage
     cluster.check()
 
 
-def test_a_server_whose_answers_were_lost_until_it_had_dropped_its_log_goes_on(start):
+def test_follower_that_compacted_its_log_while_its_responses_were_lost_catches_up(start):
     cluster = start(servers=3, seed=18, config=replace(QUICK, trailing_logs=0))
     leader, server = cluster.leader(), follower(cluster)
     cluster.network.slow(server.address, leader.address, 0.15)
     put(cluster, "x", "1")
-    put(cluster, "x", "2")  # brings news of the commit of the one before
+    put(cluster, "x", "2")  # carries the commit index of the previous write
     cluster.run_until(lambda: server.raft.applied_index == leader.raft.last_index - 1)
     server.raft.snapshot().result(5)
     cluster.run_until(lambda: server.disk.first_index == leader.raft.last_index)
@@ -561,15 +564,15 @@ def test_a_server_whose_answers_were_lost_until_it_had_dropped_its_log_goes_on(s
 
     put(cluster, "x", "3")
 
-    catches_up(cluster, server)
+    wait_for_catch_up(cluster, server)
     assert cluster.leader() is leader
     cluster.check()
 
 
-def test_a_server_that_a_leader_is_about_to_add_is_not_forgotten(start):
+def test_checker_does_not_forget_a_server_that_the_leader_is_adding(start):
     cluster = start(servers=3, seed=16)
     leader, new = cluster.leader(), cluster.add_server()
-    assert cluster.judge.roster.is_forgotten(new.id)
+    assert cluster.checker.roster.is_forgotten(new.id)
 
     cluster.crash(new)
     cluster.scheduler.spawn(
@@ -577,12 +580,12 @@ def test_a_server_that_a_leader_is_about_to_add_is_not_forgotten(start):
     )
     cluster.run(0.1)
 
-    assert not cluster.judge.roster.is_forgotten(new.id)
+    assert not cluster.checker.roster.is_forgotten(new.id)
     cluster.run_until(lambda: not leader.sessions.get(new.id), 10.0)
-    assert cluster.judge.roster.is_forgotten(new.id)
+    assert cluster.checker.roster.is_forgotten(new.id)
 
 
-def test_users_of_another_state_machine_can_change_members(start):
+def test_membership_changes_work_with_a_custom_state_machine(start):
     class Quiet(KvFsm):
         pass
 
@@ -596,7 +599,7 @@ def test_users_of_another_state_machine_can_change_members(start):
     cluster.check()
 
 
-def test_churn_transfers_and_reads_do_what_their_names_say(start):
+def test_churn_transfers_and_reads_faults_reach_their_target_situations(start):
     faults = [Churn(0.3, 3.0), Transfers(0.3, 2.0), Reads(0.3, 3.0)]
     cluster = start(servers=3, seed=18, faults=faults)
     cluster.client(rate=5)
@@ -604,7 +607,7 @@ def test_churn_transfers_and_reads_do_what_their_names_say(start):
     cluster.run(6)
     cluster.check()
 
-    reached = cluster.judge.coverage
+    reached = cluster.checker.coverage
     wanted = [
         "configuration changed",
         "server added",

@@ -1,4 +1,4 @@
-"""Every figure of ``METRICS`` moves in a life of ordinary trouble, and the same one in each run."""
+"""Tests that the counters and histograms in ``METRICS`` change under common faults, deterministically."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from pyraft.testing import SimCluster
 from pyraft.testing import faults as f
 from pyraft.testing.faults.membership import Reads
 
-NEVER = {
-    "foreign_logs_total": "no server here has another log: test_foreign_disks.py",
-    "unread_apply_errors_total": "the simulator's clients read every answer",
-    "rejected_rpcs_total": "64 MiB would have to wait at once",
+UNCHANGED = {
+    "foreign_logs_total": "no server has a foreign log in this scenario",
+    "unread_apply_errors_total": "the simulator's clients read every result",
+    "rejected_rpcs_total": "requires 64 MiB of queued RPCs",
 }
 
 
-def live() -> list[dict[str, int | float]]:
-    """Some seconds with reads, crashes, snapshots and slow disks; what each server has counted at the end."""
+def run_and_collect_metrics() -> list[dict[str, int | float]]:
+    """Run a cluster with reads, crashes, snapshots and slow disks, and return each server's final metrics."""
     cluster = SimCluster(
         3,
         1,
@@ -28,7 +28,8 @@ def live() -> list[dict[str, int | float]]:
         cluster.run(2)
         cluster.crash("n3")
         cluster.run(2)
-        for server in cluster.servers:  # nobody has the entries in memory that n3 lacks
+        # Clears the cached entries that n3 lacks, which forces a snapshot transfer.
+        for server in cluster.servers:
             cluster.crash(server)
             cluster.restart(server)
         cluster.run(6)
@@ -37,14 +38,14 @@ def live() -> list[dict[str, int | float]]:
         cluster.close()
 
 
-def test_every_figure_moves_and_is_the_same_in_every_run():
-    counted = live()
+def test_every_metric_changes_and_is_equal_across_runs():
+    counted = run_and_collect_metrics()
 
     for metric in METRICS:
-        if metric.name in NEVER or metric.kind not in (COUNTER, HISTOGRAM):
+        if metric.name in UNCHANGED or metric.kind not in (COUNTER, HISTOGRAM):
             continue
         name = f"{metric.name}_count" if metric.kind == HISTOGRAM else metric.name
-        assert any(numbers[name] for numbers in counted), f"{metric.name} never moved"
+        assert any(numbers[name] for numbers in counted), f"{metric.name} never changed"
     for name in ("commit_seconds", "replication_seconds", "log_write_seconds", "queue_seconds"):
-        assert any(numbers[f"{name}_sum"] > 0 for numbers in counted), f"{name}: no time has passed"
-    assert live() == counted
+        assert any(numbers[f"{name}_sum"] > 0 for numbers in counted), f"{name}: no time was recorded"
+    assert run_and_collect_metrics() == counted

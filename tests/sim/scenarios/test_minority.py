@@ -1,4 +1,4 @@
-"""What a server without a majority says of its own accord, in virtual time."""
+"""Tests for the warnings that a server logs while the cluster has no quorum, in virtual time."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 from pyraft.testing import SimCluster
 
 
-def test_a_minority_says_once_a_minute_whom_it_misses(caplog):
+def test_server_without_a_quorum_logs_the_unreachable_peers_once_a_minute(caplog):
     caplog.set_level(logging.WARNING, "pyraft")
     with SimCluster(servers=3, seed=5) as cluster:
         cluster.leader()

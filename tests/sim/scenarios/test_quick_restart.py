@@ -1,4 +1,4 @@
-"""A member that is back before its leader has missed it must still get all that it lost with its process."""
+"""Tests that a member recovers its volatile state if it restarts before the leader notices the outage."""
 
 from __future__ import annotations
 
@@ -9,11 +9,9 @@ from pyraft.testing.sim_kv import encode_command
 
 
 @pytest.mark.parametrize("seed", range(1, 5))
-def test_a_member_that_is_back_before_the_next_heartbeat_hears_of_the_last_commit(seed):
+def test_member_that_restarts_between_heartbeats_learns_the_commit_index(seed):
     with SimCluster(servers=3, seed=seed) as cluster:
-        cluster.network.conditions.knows_of_breaks = (
-            0.0  # its leader's connection is dead, and nobody says so
-        )
+        cluster.network.conditions.knows_of_breaks = 0.0  # the leader's connection dies without a reset
         leader = cluster.leader()
         cluster.apply(encode_command("k", ("put", "the last for long")))
         member = next(one for one in cluster.servers.values() if one is not leader)

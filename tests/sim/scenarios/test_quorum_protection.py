@@ -31,7 +31,7 @@ def voters(server):
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("target", ["follower", "leader"])
 @pytest.mark.parametrize("down_for", [0.0, 2.0])
-def test_a_running_voter_that_the_quorum_needs_keeps_its_vote(call, size, target, down_for):
+def test_removing_or_demoting_a_voter_needed_for_quorum_is_rejected(call, size, target, down_for):
     with SimCluster(size, 1, config=QUICK) as cluster:
         write(cluster)
         leader, followers = roles(cluster)
@@ -95,7 +95,7 @@ def test_a_zero_timeout_does_not_cut_the_check_short():
         leader.raft.remove_server(followers[0].id, timeout=0).result(5)
 
 
-def test_a_voter_that_restarts_during_the_check_counts():
+def test_voter_that_restarts_during_the_check_counts_as_reachable():
     with SimCluster(3, 6) as cluster:
         write(cluster)
         leader, (down, running) = roles(cluster)
@@ -108,7 +108,7 @@ def test_a_voter_that_restarts_during_the_check_counts():
         removal.result(5)
 
 
-def test_each_queued_removal_is_checked_against_the_voters_that_the_previous_one_left():
+def test_queued_removal_is_checked_against_the_result_of_the_previous_one():
     with SimCluster(5, 7, config=QUICK) as cluster:
         leader, (down, *running) = roles(cluster)
         cluster.crash(down)
@@ -129,7 +129,7 @@ def test_a_leader_that_steps_down_during_the_check_fails_the_change():
         assert len(voters(leader)) == 3
 
 
-def test_a_change_is_not_appended_during_a_leadership_transfer_that_started_during_the_check():
+def test_change_is_deferred_if_a_leadership_transfer_starts_during_the_check():
     with SimCluster(5, 9, config=QUICK) as cluster:
         write(cluster)
         leader, (down, running, *_) = roles(cluster)

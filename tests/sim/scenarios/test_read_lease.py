@@ -1,6 +1,7 @@
-"""Stories in which a thread is held at the worst place while a leader reads by its lease.
+"""Scenarios that pause a thread at a critical point while the leader serves lease reads.
 
-Each is told twice: the library gets through it, and with the bug that it is about a read goes wrong.
+Each scenario runs twice: it must pass against the library, and must produce an invalid read against the
+matching mutant.
 """
 
 from __future__ import annotations
@@ -37,7 +38,11 @@ def cluster():
 
 
 def hold_after_clock_read(cluster, server, function, seconds):
-    """Hold the next thread that reads the clock in ``function``; the list gets when it goes on."""
+    """Pause the next thread that reads the clock in ``function``.
+
+    Returns:
+        A list that receives the time at which the thread resumes.
+    """
     until = []
 
     def draw():
@@ -54,8 +59,8 @@ def hold(cluster, server, thread):
     cluster.scheduler.hold(thread, lambda task: task.group is server.group and thread in task.name)
 
 
-def stand_and_ask(cluster, voter, leader):
-    """``voter`` stands; the leader, who is cut off, is asked as soon as the other has committed."""
+def campaign_and_read(cluster, voter, leader):
+    """Make ``voter`` campaign, and read from the partitioned leader once ``voter`` commits an entry."""
     term, deadline = leader.raft.term, cluster.now + 0.1
     _let_stand(cluster, voter, "story")
     cluster.run_until(lambda: _has_begun(voter, term) or cluster.now >= deadline)
@@ -65,26 +70,26 @@ def stand_and_ask(cluster, voter, leader):
     cluster.check()
 
 
-def a_former_leader_gives_its_lease_back_late(cluster, monkeypatch):
+def former_leader_releases_its_lease_late(cluster, monkeypatch):
     former = cluster.leader()
     term, (leader, voter) = former.raft.term, _others(cluster, former)
     until = hold_after_clock_read(cluster, voter, "answer_heartbeat", 0.6)
     former.raft.leadership_transfer(leader.id)
     cluster.run_until(lambda: _has_begun(leader, term))
-    cluster.block(leader, former)  # so that its lease stands on the voter's promise alone
+    cluster.block(leader, former)  # the leader's lease now depends only on the voter's grant
     cluster.run(until[0] - cluster.now - 0.005)
     cluster.partition([leader])
     cluster.run(0.01)
 
-    stand_and_ask(cluster, voter, leader)
+    campaign_and_read(cluster, voter, leader)
 
 
-def give_back_whatever_the_term(cluster, monkeypatch):
+def release_grant_regardless_of_term(cluster, monkeypatch):
     give_back = Promise.give_back
     monkeypatch.setattr(Promise, "give_back", lambda self, term: give_back(self, self._state.ballot.term))
 
 
-def an_old_contact_is_noted_while_a_heartbeat_is_answered(cluster, monkeypatch):
+def stale_contact_is_recorded_during_a_heartbeat(cluster, monkeypatch):
     leader = cluster.leader()
     other, voter = _others(cluster, leader)
     cluster.block(leader, other)
@@ -108,10 +113,10 @@ def an_old_contact_is_noted_while_a_heartbeat_is_answered(cluster, monkeypatch):
     cluster.partition([leader])
     cluster.run(0.1)
 
-    stand_and_ask(cluster, voter, leader)
+    campaign_and_read(cluster, voter, leader)
 
 
-def count_from_the_latest_contact(cluster, monkeypatch):
+def start_grant_at_last_contact(cluster, monkeypatch):
     give = Promise.give
 
     def from_the_contact(self, leader, term, now, patience):
@@ -125,8 +130,8 @@ def restore(server, state, timeout):
     return server.raft.restore(meta, io.BytesIO(state), timeout)
 
 
-def hold_after_going_back(cluster, monkeypatch, seconds):
-    """The state machine's thread has said that the old state is back, and gets no further."""
+def hold_after_rollback(cluster, monkeypatch, seconds):
+    """Pause the state machine thread right after it reports that it has rolled back a staged restore."""
     go_back = Trial.go_back
 
     def held(trial, fsm):
@@ -137,9 +142,9 @@ def hold_after_going_back(cluster, monkeypatch, seconds):
     monkeypatch.setattr(Trial, "go_back", held)
 
 
-def a_trial_begins_before_the_one_before_is_left(cluster, monkeypatch):
+def restore_is_staged_before_the_previous_one_finishes(cluster, monkeypatch):
     leader = cluster.leader()
-    hold_after_going_back(cluster, monkeypatch, 0.2)
+    hold_after_rollback(cluster, monkeypatch, 0.2)
     cluster.run_until(restore(leader, b"unreadable", 5.0).done)
     refused = restore(leader, b'{"k": "refused"}', 0.3)
     cluster.run(0.1)
@@ -152,10 +157,10 @@ def a_trial_begins_before_the_one_before_is_left(cluster, monkeypatch):
     read.result(1.0)
 
     if b"refused" in leader.fsm.snapshot():
-        raise Violation("I13", "a read has seen a backup that was refused")
+        raise Violation("I13", "a read observed the state of a rejected restore")
 
 
-def one_flag_for_all_trials(cluster, monkeypatch):
+def share_one_flag_between_staged_restores(cluster, monkeypatch):
     leave = FsmRunner._try_out
 
     def clear(self, trial):
@@ -165,21 +170,21 @@ def one_flag_for_all_trials(cluster, monkeypatch):
     monkeypatch.setattr(FsmRunner, "_try_out", clear)
 
 
-STORIES = {
-    a_former_leader_gives_its_lease_back_late: give_back_whatever_the_term,
-    an_old_contact_is_noted_while_a_heartbeat_is_answered: count_from_the_latest_contact,
-    a_trial_begins_before_the_one_before_is_left: one_flag_for_all_trials,
+SCENARIOS = {
+    former_leader_releases_its_lease_late: release_grant_regardless_of_term,
+    stale_contact_is_recorded_during_a_heartbeat: start_grant_at_last_contact,
+    restore_is_staged_before_the_previous_one_finishes: share_one_flag_between_staged_restores,
 }
 
 
-@pytest.mark.parametrize("story", STORIES)
-def test_the_story_ends_well(story, cluster, monkeypatch):
-    story(cluster, monkeypatch)
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_scenario_passes(scenario, cluster, monkeypatch):
+    scenario(cluster, monkeypatch)
 
 
-@pytest.mark.parametrize(("story", "bug"), STORIES.items())
-def test_a_read_goes_wrong_with_its_bug(story, bug, cluster, monkeypatch):
+@pytest.mark.parametrize(("scenario", "bug"), SCENARIOS.items())
+def test_scenario_produces_an_invalid_read_with_its_mutant(scenario, bug, cluster, monkeypatch):
     bug(cluster, monkeypatch)
 
     with pytest.raises(Violation, match="I13"):
-        story(cluster, monkeypatch)
+        scenario(cluster, monkeypatch)

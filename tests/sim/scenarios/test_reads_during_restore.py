@@ -1,4 +1,4 @@
-"""Who looks at the state machine right after ``read_index`` finds no backup that was on its way by then."""
+"""Tests that a read right after ``read_index`` never observes the state of an uncommitted restore."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.membership import Reads
-from pyraft.testing.faults.restore import restore as restore_judged
+from pyraft.testing.faults.restore import restore as checked_restore
 from pyraft.testing.faults.targeted import _others
 from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import replaces_a_part
@@ -34,7 +34,7 @@ def hold(cluster, server, thread):
 
 
 def confirmed_read(cluster, server):
-    """One that waits for nothing but the state machine's thread, which is held."""
+    """Start a read that is quorum-confirmed and waits only for the paused state machine thread."""
     hold(cluster, server, "-fsm")
     read = server.raft.read_index(5.0)
     cluster.run(0.05)
@@ -47,7 +47,7 @@ def restore(leader):
     )
 
 
-def test_a_leader_answers_once_a_backup_that_waited_behind_the_read_is_taken_back(cluster):
+def test_leader_completes_a_read_after_the_restore_queued_behind_it_is_rolled_back(cluster):
     leader = cluster.leader()
     read = confirmed_read(cluster, leader)
     restored = restore(leader)
@@ -67,7 +67,7 @@ def test_a_leader_answers_once_a_backup_that_waited_behind_the_read_is_taken_bac
     assert leader.fsm.data["k0"] == "written"
 
 
-def test_a_leader_answers_once_a_backup_that_waited_behind_the_read_is_committed(cluster):
+def test_leader_completes_a_read_after_the_restore_queued_behind_it_is_committed(cluster):
     leader = cluster.leader()
     read = confirmed_read(cluster, leader)
     restored = restore(leader)
@@ -79,7 +79,7 @@ def test_a_leader_answers_once_a_backup_that_waited_behind_the_read_is_committed
     restored.result(1.0)
 
 
-def test_a_follower_does_not_answer_when_a_backup_that_nobody_commits_waits_behind_the_read(cluster):
+def test_follower_read_times_out_if_the_restore_queued_behind_it_never_commits(cluster):
     leader = cluster.leader()
     follower = _others(cluster, leader)[0]
     read = confirmed_read(cluster, follower)
@@ -94,7 +94,7 @@ def test_a_follower_does_not_answer_when_a_backup_that_nobody_commits_waits_behi
     assert isinstance(read.exception(6.0), ReadTimeoutError)
 
 
-def test_a_read_is_not_answered_by_a_server_that_stops_with_a_backup_on_trial(cluster):
+def test_read_fails_if_the_server_shuts_down_during_a_staged_restore(cluster):
     leader = cluster.leader()
     read = confirmed_read(cluster, leader)
     restore(leader)
@@ -110,7 +110,7 @@ def test_a_read_is_not_answered_by_a_server_that_stops_with_a_backup_on_trial(cl
     assert isinstance(read.exception(2.0), RaftShutdownError)
 
 
-def answer_whatever_waits(runner):
+def complete_reads_unconditionally(runner):
     for read in runner._reads:
         if read.target <= runner.applied_index:
             for future in read.futures:
@@ -119,8 +119,8 @@ def answer_whatever_waits(runner):
 
 @replaces_a_part
 @pytest.mark.parametrize("leads", [True, False], ids=["a backup", "a snapshot"])
-def test_the_judge_sees_an_answer_with_another_state_right_behind_it(cluster, monkeypatch, leads):
-    monkeypatch.setattr(FsmRunner, "_finish_reads", answer_whatever_waits)
+def test_checker_detects_a_read_that_completes_just_before_the_state_is_replaced(cluster, monkeypatch, leads):
+    monkeypatch.setattr(FsmRunner, "_finish_reads", complete_reads_unconditionally)
     leader = cluster.leader()
     server = leader if leads else _others(cluster, leader)[0]
     server.fsm_delay = 0.5
@@ -128,14 +128,14 @@ def test_the_judge_sees_an_answer_with_another_state_right_behind_it(cluster, mo
     cluster.run(0.1)
     cluster.scheduler.spawn("reader", lambda: read_once(cluster, server))
     cluster.run(0.1)
-    cluster.scheduler.spawn("operator", lambda: restore_judged(cluster, leader, BACKUP))
+    cluster.scheduler.spawn("operator", lambda: checked_restore(cluster, leader, BACKUP))
 
     with pytest.raises(Violation, match=r"I13.*due to restore another state"):
         cluster.run(1.0)
 
 
-class Chosen:
-    """Makes a reader ask ``server`` for a read index, and look at k0."""
+class FixedChoices:
+    """A fake random generator that makes a reader request a read index from ``server`` and read k0."""
 
     def __init__(self, server):
         self._wanted = (server, 3.0, "k0")
@@ -148,24 +148,24 @@ class Chosen:
 
 
 def read_once(cluster, server):
-    Reads().ask_once(cluster, "reader", Chosen(server))
+    Reads().ask_once(cluster, "reader", FixedChoices(server))
 
 
 @pytest.mark.parametrize("restores", [False, True])
-def test_a_look_is_not_judged_if_a_restore_came_after_the_answer(cluster, restores):
+def test_read_is_omitted_from_the_history_if_a_restore_follows_its_read_index(cluster, restores):
     leader, before = cluster.leader(), len(cluster.history)
     read = leader.raft.read_index
 
-    def answered_while_the_caller_is_held(seconds):
+    def read_and_pause_caller(seconds):
         future = read(seconds)
         future.add_done_callback(lambda _: hold(cluster, leader, f"user-{leader.id}-read"))
         return future
 
-    leader.raft.read_index = answered_while_the_caller_is_held
+    leader.raft.read_index = read_and_pause_caller
     cluster.scheduler.spawn("reader", lambda: read_once(cluster, leader))
     cluster.run(0.1)
     if restores:
-        restore_judged(cluster, leader, BACKUP)
+        checked_restore(cluster, leader, BACKUP)
     cluster.scheduler.unhold(f"user-{leader.id}-read")
     cluster.run(0.1)
 

@@ -1,4 +1,4 @@
-"""Stories of clusters that lose a majority for good and are brought back from one server."""
+"""Scenarios in which a cluster permanently loses its quorum and is recovered from one server."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def get(cluster, key):
 
 
 @pytest.mark.parametrize("cuts", [(), (0.0005,), (0.001, 0.002)])
-def test_one_server_is_left_and_the_cluster_grows_again_from_it(start, cuts):
+def test_cluster_recovered_from_one_server_grows_again(start, cuts):
     cluster = start(servers=3, seed=1)
     cluster.client(rate=20, keys=3)
     put(cluster, "x", "1")
@@ -43,18 +43,18 @@ def test_one_server_is_left_and_the_cluster_grows_again_from_it(start, cuts):
     left = recover(cluster, cuts)
 
     assert get(cluster, "x") == "1"
-    assert cluster.judge.members.servers == (cluster.judge.members.find(left.id),)
+    assert cluster.checker.members.servers == (cluster.checker.members.find(left.id),)
     for server in cluster.servers.values():
         if server is not left:
             left.raft.add_voter(server.id, server.address).result(10)
     put(cluster, "x", "2")
-    cluster.crash(left)  # the others are a majority
+    cluster.crash(left)  # the other two servers form a quorum
     assert get(cluster, "x") == "2"
     cluster.check()
-    assert all(server.suffrage is Suffrage.VOTER for server in cluster.judge.members.servers)
+    assert all(server.suffrage is Suffrage.VOTER for server in cluster.checker.members.servers)
 
 
-def test_what_only_the_server_that_is_left_had_in_its_log_is_committed(start):
+def test_recovery_commits_entries_that_only_the_survivor_had(start):
     cluster = start(servers=3, seed=2)
     put(cluster, "x", "1")
     leader = cluster.leader()
@@ -70,7 +70,7 @@ def test_what_only_the_server_that_is_left_had_in_its_log_is_committed(start):
     cluster.check()
 
 
-def test_nobody_starts_a_server_while_the_operator_works(start):
+def test_no_server_is_started_while_a_recovery_is_in_progress(start):
     cluster = start(servers=3, seed=3, faults=[LostMajority(1.0, 0.5)])
     cluster.client(rate=50)
     for _ in range(40):
@@ -78,10 +78,10 @@ def test_nobody_starts_a_server_while_the_operator_works(start):
         cluster.revive_all()
 
     cluster.check()
-    assert cluster.judge.coverage["majority lost and recovered"] > 1
+    assert cluster.checker.coverage["majority lost and recovered"] > 1
 
 
-def test_a_power_cut_inside_the_state_machine_is_no_failure_of_the_recovery(start, monkeypatch):
+def test_power_loss_inside_the_state_machine_does_not_fail_the_recovery(start, monkeypatch):
     cluster = start(servers=3, seed=1)
     put(cluster, "x", "1")
     apply, cut_short = KvFsm.apply, []
@@ -100,7 +100,7 @@ def test_a_power_cut_inside_the_state_machine_is_no_failure_of_the_recovery(star
     assert get(cluster, "x") == "1"
 
 
-def test_a_power_cut_inside_the_state_machine_is_no_failure_of_a_start(start, monkeypatch):
+def test_power_loss_inside_the_state_machine_is_not_a_boot_error(start, monkeypatch):
     cluster = start(servers=1, seed=1)
     put(cluster, "x", "1")
     server = cluster.leader()

@@ -1,7 +1,7 @@
-"""Stories that went wrong once, or must never: each file is a scenario that ``shrink`` wrote.
+"""Replay the regression scenarios. Each file in ``regressions/`` was written by ``shrink``.
 
-To add one: ``python -m pyraft.testing shrink --seed N --out tests/sim/scenarios/regressions/what-happened.json``,
-and write into its ``note`` what it is about.
+To add a scenario, run ``python -m pyraft.testing shrink --seed N --out FILE`` with a descriptive file name in
+``tests/sim/scenarios/regressions/``, and describe the failure in the file's ``note`` field.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from pyraft.core.rules.election import Ballot
 from pyraft.core.state import node_state
 from pyraft.testing.scenario import load_scenario, run_scenario
 
-STORIES = sorted((Path(__file__).parent / "regressions").glob("*.json"))
+SCENARIO_FILES = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 
 
-@pytest.mark.parametrize("path", STORIES, ids=lambda path: path.stem)
-def test_the_story_ends_well(path):
+@pytest.mark.parametrize("path", SCENARIO_FILES, ids=lambda path: path.stem)
+def test_regression_scenario_passes(path):
     result = run_scenario(load_scenario(path))
 
     if result.failure is not None:
         raise result.failure
 
 
-def test_a_story_ends_badly_where_its_bug_is(monkeypatch):
+def test_regression_scenario_fails_when_its_bug_is_reintroduced(monkeypatch):
     load = node_state.load_ballot
     monkeypatch.setattr(node_state, "load_ballot", lambda store: Ballot(load(store).term))
-    path = Path(__file__).parent / "regressions" / "a-vote-survives-a-power-cut.json"
+    path = Path(__file__).parent / "regressions" / "vote_survives_power_loss.json"
 
-    assert run_scenario(load_scenario(path)).promise == "I8"
+    assert run_scenario(load_scenario(path)).invariant == "I8"

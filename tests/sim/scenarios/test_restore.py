@@ -1,4 +1,4 @@
-"""Stories of a state that is replaced from outside, each a few virtual seconds long."""
+"""Scenarios of user restores, each a few virtual seconds long."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ def others(cluster, *servers):
 
 
 @pytest.mark.parametrize("is_the_same", [True, False])
-def test_a_state_may_be_restored_in_another_form_than_the_state_machine_writes(start, is_the_same):
-    """Whoever writes a file for a restore may use other white space, or another order."""
+def test_checker_accepts_a_restored_state_in_another_serialization(start, is_the_same):
+    """A restore file may differ from the state machine's own output in whitespace or key order."""
     cluster = start(servers=3, seed=1)
     put(cluster, "k0", "inside")
     server = cluster.leader()
@@ -87,10 +87,10 @@ def test_clients_see_a_restore_as_one_write_of_every_key(start, seed):
         cluster.run(0.5)
 
     cluster.check()
-    assert cluster.judge.coverage["state restored from outside"] == 3
+    assert cluster.checker.coverage["state restored from outside"] == 3
 
 
-def test_the_judge_misses_a_restore_that_clients_saw_and_nobody_made(start):
+def test_checker_fails_if_clients_observed_an_unrecorded_restore(start):
     cluster = start(servers=1, seed=1)
     cluster.client(rate=50, keys=1)
     cluster.run(1)
@@ -103,15 +103,15 @@ def test_the_judge_misses_a_restore_that_clients_saw_and_nobody_made(start):
 
 
 def compact(cluster, server):
-    """Take a snapshot, and forget the entries in memory, too."""
+    """Take a snapshot, and restart the server to clear its in-memory log cache."""
     server.raft.snapshot().result(5)
     cluster.crash(server)
     cluster.restart(server)
     cluster.run(0.5)
 
 
-def strand(cluster, old):
-    """Let ``old`` restore a state that only it has, and the others go on without."""
+def diverge_by_restore(cluster, old):
+    """Restore a state on the partitioned leader ``old`` only, and let the others commit a write without it."""
     cluster.partition([old])
     reply = restore(cluster, old, OUTSIDE, index=50)
     assert isinstance(reply.error, LeadershipLostError)
@@ -120,11 +120,11 @@ def strand(cluster, old):
     put(cluster, "y", "2")
 
 
-def test_a_leader_that_is_lost_with_its_restore_says_so_and_stops_when_it_meets_the_others(start):
+def test_leader_with_an_uncommitted_restore_stops_with_an_error_when_it_rejoins(start):
     cluster = start(servers=3, seed=2)
     put(cluster, "y", "1")
     old = cluster.leader()
-    strand(cluster, old)
+    diverge_by_restore(cluster, old)
 
     cluster.heal()
     cluster.run_until(lambda: not old.is_serving)
@@ -132,13 +132,13 @@ def test_a_leader_that_is_lost_with_its_restore_says_so_and_stops_when_it_meets_
     assert isinstance(old.raft.failure, CorruptStoreError)
     assert "fails during a restore" in str(old.raft.failure)
     assert get(cluster, "y") == "2"
-    cluster.check()  # whose disk is replaced
+    cluster.check()  # replaces the disk of the stopped server
     assert old.fsm.data == {"y": "2"}
-    assert cluster.judge.coverage["stopped by a snapshot from outside"] == 1
+    assert cluster.checker.coverage["stopped by a snapshot from outside"] == 1
 
 
-def test_it_is_shown_the_end_of_a_log_that_is_still_shorter_than_its_own(start):
-    """The others have compacted what it could be asked for, and nobody writes any more."""
+def test_diverged_server_stops_even_if_the_leaders_log_is_shorter_than_its_own(start):
+    """The other servers have compacted the entries that a probe could use, and there are no further writes."""
     cluster = start(servers=3, seed=2, config=replace(QUICK, snapshot_threshold=10**6, trailing_logs=0))
     old = cluster.leader()
     put(cluster, "y", "1")
@@ -158,8 +158,8 @@ def test_it_is_shown_the_end_of_a_log_that_is_still_shorter_than_its_own(start):
     cluster.check()
 
 
-def soon(cluster, condition):
-    """As ``run_until``, in steps that are shorter than a message's way."""
+def run_until_precisely(cluster, condition):
+    """Run like ``run_until``, but in steps shorter than the network delay."""
     deadline = cluster.now + 20
     while not condition():
         assert cluster.now < deadline, cluster.describe()
@@ -167,7 +167,11 @@ def soon(cluster, condition):
 
 
 def elect_another_during_a_restore(cluster, is_compacted=False):
-    """The old leader stands alone on a snapshot from outside, and the new one has just been elected; and the third."""
+    """Restore a state on a partitioned leader, and run until another server has just been elected.
+
+    Returns:
+        The old leader, the new leader and the third server.
+    """
     old = cluster.leader()
     put(cluster, "y", "1")
     put(cluster, "y", "2")
@@ -177,23 +181,23 @@ def elect_another_during_a_restore(cluster, is_compacted=False):
     assert cluster.leader() is old
     cluster.partition([old])
     restore(cluster, old, OUTSIDE, index=50)
-    soon(cluster, lambda: cluster.current_leader() not in (None, old))
+    run_until_precisely(cluster, lambda: cluster.current_leader() not in (None, old))
     new = cluster.current_leader()
     return old, new, *others(cluster, old, new)
 
 
-def test_a_majority_that_took_a_restore_is_not_given_up_for_one_entry_that_nobody_has(start):
-    """Figure 8 with a snapshot: one that was elected in between has the latest term, and a no-op of its own."""
+def test_restore_on_a_majority_survives_an_unreplicated_entry_of_a_later_term(start):
+    """Figure 8 with a snapshot: a server elected in between has the latest term and its own no-op entry."""
     cluster = start(servers=3, seed=2)
     old, new, third = elect_another_during_a_restore(cluster)
-    cluster.partition([old], [third], [new])  # before the no-op of the new one has reached anybody
+    cluster.partition([old], [third], [new])  # before the new leader's no-op reaches any follower
     cluster.run(0.5)
     cluster.partition([new])
-    soon(cluster, lambda: third.raft.status().snapshot_index >= 50)
-    cluster.partition([old], [third], [new])  # before the no-op behind the snapshot
+    run_until_precisely(cluster, lambda: third.raft.status().snapshot_index >= 50)
+    cluster.partition([old], [third], [new])  # before the no-op that follows the snapshot is replicated
     cluster.run(0.5)
     cluster.partition([old])
-    cluster.run(5)  # the third votes for the new one, and takes nothing from it
+    cluster.run(5)  # the third server votes for the new leader but accepts none of its entries
 
     cluster.heal()
 
@@ -203,10 +207,10 @@ def test_a_majority_that_took_a_restore_is_not_given_up_for_one_entry_that_nobod
 
 
 @pytest.mark.parametrize("is_compacted", [True, False])
-def test_it_does_not_stop_for_what_is_not_committed(start, is_compacted):
+def test_diverged_server_does_not_stop_for_uncommitted_conflicting_entries(start, is_compacted):
     cluster = start(servers=3, seed=2, config=replace(QUICK, snapshot_threshold=10**6, trailing_logs=0))
     old, new, third = elect_another_during_a_restore(cluster, is_compacted)
-    cluster.partition([third])  # before the no-op of the new leader has reached it
+    cluster.partition([third])  # before the new leader's no-op reaches the third server
     cluster.run(3)
     assert old.is_serving
 
@@ -217,12 +221,12 @@ def test_it_does_not_stop_for_what_is_not_committed(start, is_compacted):
     cluster.check()
 
 
-def test_it_serves_no_reads_meanwhile(start):
+def test_diverged_server_serves_no_reads(start):
     cluster = start(servers=3, seed=3)
     put(cluster, "y", "1")
     old = cluster.leader()
-    strand(cluster, old)
-    # Heartbeats reach it, entries do not.
+    diverge_by_restore(cluster, old)
+    # The diverged server receives heartbeats but no entries.
     cluster.scheduler.hold("streams", lambda task: task.name.endswith(f"-repl-{old.id}"))
     cluster.heal()
     cluster.run_until(lambda: old.raft.leader_id == cluster.current_leader().id != old.id)
@@ -234,12 +238,12 @@ def test_it_serves_no_reads_meanwhile(start):
 
 
 @pytest.mark.parametrize("fault", [Restores(), LostDisk(), DamagedSnapshot()], ids=lambda fault: fault.name)
-def test_no_operator_loses_a_second_server_while_one_stands_on_a_lost_restore(start, fault):
+def test_faults_do_not_destroy_a_second_server_while_one_has_diverged(start, fault):
     cluster = start(servers=3, seed=7)
     put(cluster, "y", "1")
     old = cluster.leader()
-    strand(cluster, old)
-    assert cluster.judge.is_lost(old)
+    diverge_by_restore(cluster, old)
+    assert cluster.checker.is_lost(old)
 
     fault.begin(cluster, random.Random(1))
     for number in range(10):
@@ -247,37 +251,37 @@ def test_no_operator_loses_a_second_server_while_one_stands_on_a_lost_restore(st
         cluster.run(2.0)
         fault.relent(cluster, random.Random(number))
 
-    assert [server for server in cluster.servers.values() if cluster.judge.is_lost(server)] == [old]
+    assert [server for server in cluster.servers.values() if cluster.checker.is_lost(server)] == [old]
     assert len(cluster.restores) == 1
-    assert cluster.judge.coverage.get("disk wiped", 0) == 0
+    assert cluster.checker.coverage.get("disk wiped", 0) == 0
     cluster.heal()
     cluster.run_until(lambda: not old.is_serving)
     cluster.revive(old)
-    assert cluster.judge.is_lost(old)  # its disk is empty
-    cluster.run_until(lambda: not cluster.judge.is_lost(old))
+    assert cluster.checker.is_lost(old)  # its disk is empty now
+    cluster.run_until(lambda: not cluster.checker.is_lost(old))
     restore(cluster, cluster.leader(), OUTSIDE)
     assert len(cluster.restores) == 2
     cluster.check()
 
 
 @replaces_a_part
-def test_who_gives_up_for_what_is_not_committed_is_blamed(start, monkeypatch):
+def test_checker_detects_a_server_that_stops_for_uncommitted_conflicting_entries(start, monkeypatch):
     real = rpc_handlers.refuse_stranded
     monkeypatch.setattr(rpc_handlers, "refuse_stranded", lambda node, request, _: real(node, request, True))
     cluster = start(servers=3, seed=2)
     old, _, third = elect_another_during_a_restore(cluster)
-    cluster.partition([third])  # before the no-op of the new leader has reached it
+    cluster.partition([third])  # before the new leader's no-op reaches the third server
     cluster.run_until(lambda: not old.is_serving)
 
     with pytest.raises(Violation, match="stopped itself"):
         cluster.check()
 
 
-def test_a_leader_whose_no_op_comes_late_shows_it_all_the_same(start, monkeypatch):
-    """Its probes have gone back to the first entry by then, where they look like heartbeats."""
+def test_diverged_server_stops_even_if_the_leaders_no_op_is_delayed(start, monkeypatch):
+    """By then the leader's probes have backed up to the first entry, where they resemble heartbeats."""
     cluster = start(servers=1, seed=2)
     old = cluster.leader()
-    for _ in range(2):  # who has joined has the whole log in memory, and sends it in one request
+    for _ in range(2):  # a server that joined has the entire log in memory and sends it in one request
         server = cluster.add_server()
         old.raft.add_voter(server.id, server.address).result(5)
     cluster.run(0.5)
@@ -286,7 +290,7 @@ def test_a_leader_whose_no_op_comes_late_shows_it_all_the_same(start, monkeypatc
     append, late = Appending.append, []
 
     def append_late(self, logs, futures):
-        if self._node.id != old.id and not late:  # the no-op of the next leader
+        if self._node.id != old.id and not late:  # the next leader's no-op
             late.append(self)
             cluster.heal()
             cluster.scheduler.sleep(0.015)
@@ -299,11 +303,11 @@ def test_a_leader_whose_no_op_comes_late_shows_it_all_the_same(start, monkeypatc
     cluster.run_until(lambda: not old.is_serving)
 
 
-def test_no_majority_is_made_to_take_what_figure_8_takes_back_while_that_is_a_snapshot(start):
+def test_figure_8_fault_is_skipped_while_a_server_has_an_uncommitted_restore(start):
     cluster = start(servers=5, seed=9)
     cluster.client(rate=50, keys=3)
     cluster.run(1)
-    strand(cluster, cluster.leader())
+    diverge_by_restore(cluster, cluster.leader())
     lives = [server.incarnation for server in cluster.servers.values()]
     fault = TwoLogs()
     fault.begin(cluster, random.Random(1))
@@ -311,15 +315,15 @@ def test_no_majority_is_made_to_take_what_figure_8_takes_back_while_that_is_a_sn
         fault.strike(cluster, random.Random(number))
         cluster.run(2.0)
         fault.relent(cluster, random.Random(number))
-        cluster.partition([one for one in cluster.servers.values() if cluster.judge.is_lost(one)])
+        cluster.partition([one for one in cluster.servers.values() if cluster.checker.is_lost(one)])
 
     assert [server.incarnation for server in cluster.servers.values()] == lives
     cluster.heal()
     cluster.check()
 
 
-def overtake(cluster):
-    """A leader's restore becomes durable at a follower only after that one follows another leader."""
+def supersede_restore(cluster):
+    """Delay a restore's snapshot on a follower so that it becomes durable only under the next leader."""
     put(cluster, "y", "1")
     old = cluster.leader()
     slow, third = others(cluster, old)
@@ -342,24 +346,24 @@ def outside(state):
     return SnapshotMeta("outside", 0, 1, Configuration(), 0, len(state)), io.BytesIO(state)
 
 
-def test_a_restore_that_was_overtaken_while_it_travelled_does_not_take_a_restart_back(start):
+def test_superseded_restore_does_not_roll_a_server_back_on_restart(start):
     cluster = start(servers=3, seed=4)
-    slow, _ = overtake(cluster)
+    slow, _ = supersede_restore(cluster)
 
     cluster.restart(slow)
 
-    assert slow.raft.last_index > 4  # what it has acknowledged
+    assert slow.raft.last_index > 4  # the server still has the entries that it acknowledged
     assert get(cluster, "y") == "2"
     cluster.check()
 
 
-def test_such_a_snapshot_is_sent_to_nobody(start):
+def test_snapshot_of_a_superseded_restore_is_never_sent(start):
     cluster = start(servers=3, seed=5, config=replace(QUICK, trailing_logs=0))
     put(cluster, "y", "0")
     for server in cluster.servers.values():
         cluster.run_until(lambda s=server: s.raft.applied_index == cluster.leader().raft.last_index)
         server.raft.snapshot().result(5)
-    slow, _ = overtake(cluster)
+    slow, _ = supersede_restore(cluster)
     while cluster.leader() is not slow:
         cluster.leader().raft.leadership_transfer(slow.id).exception(5)
     put(cluster, "z", "3")
@@ -370,7 +374,7 @@ def test_such_a_snapshot_is_sent_to_nobody(start):
     cluster.run_until(lambda: new.fsm.data == {"y": "2", "z": "3"}, 20)
 
 
-def test_a_read_that_a_restore_overtakes_ends_at_its_own_deadline_if_nobody_leads_any_more(start):
+def test_read_retried_after_a_restore_times_out_at_its_deadline_without_a_leader(start):
     cluster = start(3, 5)
     server = others(cluster, cluster.leader())[0]
     cluster.scheduler.hold("busy", lambda task: task.group is server.group and task.name.endswith("-fsm"))
@@ -385,8 +389,8 @@ def test_a_read_that_a_restore_overtakes_ends_at_its_own_deadline_if_nobody_lead
     assert isinstance(read.exception(0), ReadTimeoutError)
 
 
-def test_old_entries_may_be_read_while_the_leader_drops_them_for_a_restore(start):
-    """The log ends with the snapshot by then, so a replicator asks the store for more than it ever held."""
+def test_reading_old_entries_is_safe_while_the_leader_drops_them_for_a_restore(start):
+    """The log already ends at the snapshot, so a replicator may request entries that the store never held."""
     cluster = start(servers=3, seed=1)
     put(cluster, "x", "1")
     leader = cluster.leader()
@@ -403,7 +407,7 @@ def test_old_entries_may_be_read_while_the_leader_drops_them_for_a_restore(start
     cluster.scheduler.spawn("reader", read_as_a_replicator)
     assert restore(cluster, leader, OUTSIDE, index=50).error is None
 
-    assert answers == [3]  # the old log was still there
+    assert answers == [3]  # the old log had not been dropped yet
     with pytest.raises(LogNotFoundError):
         log._store.get_logs(2, log.last.index + 1, 1 << 20)
     with pytest.raises(Violation, match=r"I9: n\d requested entry \d+ from its log store before writing it"):
@@ -411,20 +415,21 @@ def test_old_entries_may_be_read_while_the_leader_drops_them_for_a_restore(start
 
 
 @pytest.mark.parametrize("fault", ["full", "io_error"])
-def test_a_start_that_must_drop_the_old_log_waits_for_a_disk_that_can_be_written(start, fault):
+def test_startup_that_must_drop_the_old_log_succeeds_once_the_disk_is_writable(start, fault):
     cluster = start(servers=3, seed=1)
     put(cluster, "x", "1")
     leader = cluster.leader()
     server = others(cluster, leader)[0]
     cluster.crash(server)
     assert restore(cluster, leader, OUTSIDE, index=50).error is None
-    server.disk.keep_snapshot(leader.disk.snapshots[0])  # as if it had died right after it came
+    # As if the server had crashed right after receiving the snapshot.
+    server.disk.keep_snapshot(leader.disk.snapshots[0])
     setattr(server.disk.conditions, fault, 1.0)
 
     cluster.revive(server)
 
     assert not server.is_serving
-    assert server.disk.snapshots  # nobody took the disk for lost
+    assert server.disk.snapshots  # the disk was not treated as lost and replaced
     setattr(server.disk.conditions, fault, 0.0)
     cluster.revive(server)
     cluster.run_until(lambda: server.is_serving and server.fsm.data == {"x": "outside"})

@@ -1,9 +1,7 @@
-"""Committed digests: every version of Python, and every machine, runs a seed in the same way.
+"""Tests that a seed produces the same run on every machine and every Python version.
 
-    python -m tests.sim.smoke.test_digests --write
-
-writes them anew.  They change with every change of what the simulator or the library does, and
-with nothing else: the commit that changes them says why they did.
+Regenerate the committed digests with ``python -m tests.sim.smoke.test_digests --write``. They change only
+when the behavior of the simulator or the library changes, and the commit that changes them must explain why.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ FILE = Path(__file__).with_name("digests.json")
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 SMALL = Config(max_append_entries=3, max_inflight_appends=2, max_proposals=2)
 
-# Explicit in all that can be: how faults and policies are drawn may change without touching these.
+# The scenarios are spelled out so that a change to how faults and policies are drawn does not affect them.
 SCENARIOS: dict[str, Callable[[], SimCluster]] = {
     "one server": lambda: SimCluster(1, 1),
     "three servers": lambda: SimCluster(3, 2),
@@ -47,17 +45,17 @@ SCENARIOS: dict[str, Callable[[], SimCluster]] = {
 }
 
 ADVICE = """
-The scenario {name!r} does not run as it did when tests/sim/smoke/digests.json was written.
-If it fails on one version of Python only, something depends on that version: find and remove it.
-If what the simulator or the library does was changed on purpose, write the digests anew by
+The scenario {name!r} does not match its digest in tests/sim/smoke/digests.json.
+If it fails on only one Python version, find and remove the dependency on that version.
+If the behavior of the simulator or the library was changed on purpose, regenerate the digests with
 
     python -m tests.sim.smoke.test_digests --write
 
-and let the commit say why they changed."""
+and explain the change in the commit message."""
 
 
 def run(name: str) -> dict[str, str | int]:
-    """What becomes of a scenario."""
+    """Run a scenario and return its digest, step count and operation count."""
     with SCENARIOS[name]() as cluster:
         cluster.client(rate=20)
         cluster.client(rate=20)
@@ -71,13 +69,13 @@ def run(name: str) -> dict[str, str | int]:
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_it_runs_as_it_always_did(name):
+def test_scenario_matches_its_committed_digest(name):
     committed = json.loads(FILE.read_text())
 
     assert run(name) == committed.get(name), ADVICE.format(name=name)
 
 
-def test_every_scenario_reaches_what_it_is_about():
+def test_committed_digests_are_complete_distinct_and_nontrivial():
     committed = json.loads(FILE.read_text())
 
     assert list(committed) == list(SCENARIOS)

@@ -1,6 +1,7 @@
-"""A few seeds of the simulator, small ones: drawn faults, drawn policies, all judges.
+"""Run a few short simulator seeds with random faults, random scheduling policies and all checkers.
 
-``make simulate`` runs these and all others from 0 on, for longer; ``PYRAFT_SIM_SEEDS=100:400`` does so here.
+``make simulate`` runs all seeds from 0 upward, for longer. Set ``PYRAFT_SIM_SEEDS=100:400`` to run another
+range here.
 """
 
 from __future__ import annotations
