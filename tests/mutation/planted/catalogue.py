@@ -179,8 +179,8 @@ STORE = Suite(
         (
             "marker left",
             "logstore/_lmdb/directory.py",
-            "            (self.path / CREATING).unlink(missing_ok=True)  # a",
-            "            pass  # a",
+            "            (self.path / CREATING).unlink(missing_ok=True)  # A crash may have left it behind.",
+            "            pass  # A crash may have left it behind.",
         ),
         (
             "short file refused",
@@ -269,8 +269,18 @@ STORE = Suite(
         (
             "missing is made",
             "logstore/_lmdb/journal.py",
-            ('raise JournalDamage(\n                "it is missing'),
-            ('pass; raise OSError(\n                "it is missing'),
+            (
+                "raise JournalDamage(\n"
+                '                "the file is missing although the database refers to it, so acknowledged '
+                'entries may be "\n'
+                '                "lost; the directory may have been copied incompletely"'
+            ),
+            (
+                "pass; raise OSError(\n"
+                '                "the file is missing although the database refers to it, so acknowledged '
+                'entries may be "\n'
+                '                "lost; the directory may have been copied incompletely"'
+            ),
         ),
         (
             "append not at end",
@@ -351,7 +361,7 @@ STORE = Suite(
         (
             "new journal not locked",
             "logstore/_lmdb/directory.py",
-            "            self._lock_journal()  # it is a new file\n",
+            "            self._lock_journal()  # The journal is a new file.\n",
             "",
         ),
         (
@@ -365,7 +375,7 @@ STORE = Suite(
             "logstore/lmdb_store.py",
             (
                 "                if directory.is_complete:\n"
-                '                    raise CorruptStoreError("it does not know its journal")\n'
+                '                    raise CorruptStoreError("it has no record of its journal")\n'
             ),
             "",
         ),
@@ -440,7 +450,7 @@ LANES = Suite(
             "asleep after looking for a lane",
             "runtime/wakeups.py",
             (
-                "        self._sleepers.append(sleeper)  # first: whoever frees a lane looks after that\n"
+                "        self._sleepers.append(sleeper)\n"
                 "        if self._take_lane():\n"
                 "            self.go_on()\n"
             ),
@@ -467,7 +477,7 @@ LANES = Suite(
         (
             "lanes not mended",
             "runtime/threads.py",
-            ("                if do_lanes_stand:\n                    self._lanes.mend()\n"),
+            ("                if is_stalled:\n                    self._lanes.mend()\n"),
             "                pass\n",
         ),
         (
@@ -485,14 +495,14 @@ LANES = Suite(
         (
             "one look is enough",
             "runtime/threads.py",
-            (" or left <= look:\n                return False\n"),
-            (":\n                return False\n            if left <= look: return True\n"),
+            (" or left <= interval:\n                return False\n"),
+            (":\n                return False\n            if left <= interval: return True\n"),
         ),
         (
             "an interrupt keeps the lane",
             "runtime/threads.py",
             (
-                "        finally:  # also when a KeyboardInterrupt ends the wait\n"
+                "        finally:  # also runs when a KeyboardInterrupt ends the wait\n"
                 "            try:\n"
                 "                del"
             ),
@@ -508,23 +518,22 @@ LANES = Suite(
             "asleep after looking whether it happened",
             "runtime/threads.py",
             (
-                "            self._asleep = True  # first: who sets it finds us asleep, or we find that "
-                "it has happened\n"
+                "            self._asleep = True\n"
                 "            if not self._happened:\n"
-                "                do_lanes_stand"
+                "                is_stalled"
             ),
             (
                 "            if not self._happened:\n"
                 "                self._asleep = True\n"
-                "                do_lanes_stand"
+                "                is_stalled"
             ),
         ),
         (
             "more lanes after mending",
             "runtime/wakeups.py",
             (
-                "                if len(self._free) < self._width:  # after mend() there may be more than so "
-                "many lanes\n"
+                "                if len(self._free) < self._width:  # ``reset_lanes`` may have created "
+                "surplus lanes\n"
                 "                    self._free.append(None)\n"
             ),
             "                self._free.append(None)\n",
@@ -692,7 +701,7 @@ CALLERS = Suite(
             "told before anybody was asked",
             "runtime/wakeups.py",
             (
-                "        self._then.append(call)  # first: who frees a lane looks after that\n"
+                "        self._then.append(call)\n"
                 "        if self._is_somebody_on_the_way():\n"
                 "            return True\n"
             ),
@@ -707,8 +716,8 @@ CALLERS = Suite(
             "told before the lane is free",
             "runtime/wakeups.py",
             (
-                "                if len(self._free) < self._width:  # after mend() there may be more than so "
-                "many lanes\n"
+                "                if len(self._free) < self._width:  # ``reset_lanes`` may have created "
+                "surplus lanes\n"
                 "                    self._free.append(None)\n"
                 "                if not self._sleepers:\n"
                 "                    self._tell()\n"
@@ -1041,7 +1050,7 @@ DISSERTATION = Suite(
         (
             "who knows no members stands",
             "core/roles/follower.py",
-            'return "it knows no cluster yet; bootstrap one, or add it to one"',
+            'return "it is not part of a cluster yet; bootstrap a new cluster or add it to an existing one"',
             "pass",
         ),
         (
@@ -1071,7 +1080,7 @@ DISSERTATION = Suite(
         (
             "a lost leadership was handed over",
             "core/leader/transfer.py",
-            '            self._fail("this server stopped leading before the target had caught up")',
+            '            self._fail("this server lost leadership before the target caught up")',
             "            self._node.notifier.resolve(future)",
         ),
         (
@@ -1383,8 +1392,8 @@ SNAPSHOTS = Suite(
         (
             "the main thread flushes a snapshot from outside",
             "core/snapshot/user_restore.py",
-            "            sink.flush()  #",
-            "            #",
+            "            sink.flush()\n            self.is_reading = False",
+            "            self.is_reading = False",
         ),
         (
             "the log goes though the FSM cannot read the backup",
@@ -1504,7 +1513,7 @@ STATE_MACHINES = Suite(
         (
             "session stays after a refused command",
             "store/sessions.py",
-            "        ended = self._end(log.index, 0, log)  # what was refused has nothing to keep",
+            "        ended = self._end(log.index, 0, log)",
             "        ended = None",
         ),
         (
@@ -1620,8 +1629,8 @@ KEEPER = Suite(
         (
             "commands are no signs of life",
             "server/gateway/sessions.py",
-            "        self._keeper.hear(session)  # before",
-            "        # before",
+            "        self._keeper.hear(session)\n        futures: list[RaftFuture[bytes]] = []",
+            "      \n        futures: list[RaftFuture[bytes]] = []",
         ),
     ),
 )

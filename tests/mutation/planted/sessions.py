@@ -113,7 +113,7 @@ CLIENT = Suite(
         ),
         (
             "a server that is down makes a client wait longer for others",
-            "client/http/endpoints.py",
+            "client/http/retry.py",
             "self._misses += self._now() - self._asked_at >= _SLOW_SECONDS",
             "self._misses += 1",
         ),
@@ -229,7 +229,7 @@ BEHIND = Suite(
         (
             "an empty state is no news",
             "server/http/watch.py",
-            "(changes.is_whole or changes.puts",
+            "(changes.is_full or changes.puts",
             "(changes.puts",
         ),
     ),

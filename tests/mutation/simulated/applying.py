@@ -28,7 +28,8 @@ MUTANTS = [
         also=(
             Edit(
                 "core/apply/fsm_runner.py",
-                "        if logs[0].index <= self.applied_index:  # committed_up_to() was faster\n",
+                "        if logs[0].index <= self.applied_index:  # an earlier committed_up_to() already "
+                "covered these\n",
                 "        if logs[0].index < self.applied_index:\n",
             ),
             Edit(
@@ -115,8 +116,8 @@ MUTANTS = [
     Mutant(
         "look-up-reaches-past-commands-that-have-futures",
         "core/apply/fsm_runner.py",
-        "        self._look_up = None  # one that waits must not reach into what stands behind it\n",
-        "",
+        "        self._look_up = None\n        self._inbox.put(Committed(logs, futures))",
+        "        self._inbox.put(Committed(logs, futures))",
         "5: commands of a leader with a slow state machine are told that the server has stopped, and "
         "it runs on",
     ),

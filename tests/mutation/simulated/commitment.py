@@ -155,8 +155,7 @@ MUTANTS = [
     Mutant(
         "turn-given-back-in-silence",
         "core/replication/flow_control.py",
-        "        if self._is_wanted:  # looked at last: whoever wants it looks for it after saying so\n"
-        "            self._inbox.put(_TurnIsBack())\n",
+        "        if self._is_wanted:\n            self._inbox.put(_TurnIsBack())\n",
         "",
         "docs/design/threads: publish first, look second, on either side",
         threads=True,

@@ -83,7 +83,8 @@ MUTANTS = [
     Mutant(
         "ballot-write-error-swallowed",
         "core/state/node_state.py",
-        '            raise StorageError(f"the stable store could not save term {ballot.term}: {error}") from error',
+        '            raise StorageError(f"failed to save term {ballot.term} to the stable store: '
+        '{error}") from error',
         "            pass",
         "docs/design/storage: a failed write stops the server (fsync errors in PostgreSQL, etcd)",
         also=(
@@ -199,14 +200,14 @@ MUTANTS = [
     ),
     Mutant(
         "removed-server-comes-by-its-former-votes",
-        "core/rules/membership.py",
+        "core/rules/bootstrap.py",
         "    if newborn.votes_for is None or begins:\n        return ballot\n",
         "    if leader_commit >= 0:\n        return ballot\n",
         "docs/design/elections-and-empty-disks: an empty log comes by configurations in which it was a voter",
     ),
     Mutant(
         "newborn-grows-up-too-early",
-        "core/rules/membership.py",
+        "core/rules/bootstrap.py",
         "        return last >= newborn.votes_for\n    if committed.term == newborn.term:\n",
         (
             "        return last.index > 0\n    if committed.index > 0:\n        return True\n"
@@ -224,14 +225,20 @@ MUTANTS = [
     Mutant(
         "patience-drawn-once-however-often-one-votes",
         "core/roles/follower.py",
-        "                    if node.voted_at != voted_at:\n                        self._draw_patience()",
+        "                    if node.voted_at != voted_at:\n"
+        "                        # Draw a new timeout. Otherwise a candidate that cannot receive "
+        "responses could time\n"
+        "                        # out before this server in every round, and no election would succeed.\n"
+        "                        self._draw_patience()",
         "                    if node.voted_at < voted_at:\n                        self._draw_patience()",
         "9: a candidate that hears no votes stands again each time before the others' patience ends",
     ),
     Mutant(
         "every-candidate-gets-time-to-win",
         "core/rpc_handlers.py",
-        "        if granted:\n            node.voted_at = node.runtime.now()  # give it time to win (§5.2)\n",
+        "        if granted:\n"
+        "            # Restart the election timer to give the candidate time to win (§5.2).\n"
+        "            node.voted_at = node.runtime.now()\n",
         "        node.voted_at = node.runtime.now()\n        if granted:\n",
         "9: a candidate that hears no answer keeps the others from standing (hashicorp/raft resets its timer so)",
     ),
@@ -259,10 +266,9 @@ MUTANTS = [
     Mutant(
         "term-of-a-refused-pre-vote-not-adopted",
         "core/roles/candidate.py",
-        "            if response.term > self._term:  # a refused pre-vote may carry the term that we "
-        "asked about\n",
-        "            if response.term > self._term and not self._is_pre_vote:  # a pre-vote changes "
-        "nothing\n",
+        "            if response.term > self._term:  # not >=: a rejected pre-vote may echo the "
+        "proposed term\n",
+        "            if response.term > self._term and not self._is_pre_vote:\n",
         "2: the survivor with the best log never learns the other's term, and neither is ever elected",
     ),
     Mutant(

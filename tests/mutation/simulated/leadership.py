@@ -43,7 +43,7 @@ MUTANTS = [
     Mutant(
         "old-order-to-stand-obeyed",
         "core/roles/base.py",
-        "    is_current = request.term in (0, node.state.ballot.term)  # 0: a Go server, which does not say\n",
+        "    is_current = request.term in (0, node.state.ballot.term)  # hashicorp/raft sends no term\n",
         "    is_current = request.term <= node.state.ballot.term\n",
         "4: a message of a transfer that failed long ago",
     ),
@@ -51,7 +51,9 @@ MUTANTS = [
         "order-to-stand-sent-after-the-transfer-failed",
         "core/leader/transfer.py",
         "            if self._future is not future:\n"
-        "                return  # this thread was held up, and the transfer given up: the leader is to stay\n",
+        "                # The transfer was abandoned before this thread ran, so the target must "
+        "not start an election.\n"
+        "                return\n",
         "",
         "4: a thread that is held up does what nobody wants any more",
         threads=True,
@@ -101,8 +103,7 @@ MUTANTS = [
     Mutant(
         "transfer-forgotten-before-the-target-was-told",
         "core/leader/transfer.py",
-        "        else:\n"
-        '            self._fail("this server stopped leading before the target had caught up")\n',
+        '        else:\n            self._fail("this server lost leadership before the target caught up")\n',
         "",
         "5: a transfer to a lagging server never ends if its leader is deposed first",
     ),

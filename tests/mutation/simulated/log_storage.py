@@ -8,7 +8,7 @@ MUTANTS = [
     Mutant(
         "replaced-suffix-stays-in-memory",
         "core/state/node_log.py",
-        "            before = ()  # the entries between are only in the store",
+        "            before = ()",
         "            pass",
         "hashicorp/raft E7: after a truncation memory still holds what the store has dropped",
         also=(

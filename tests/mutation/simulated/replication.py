@@ -27,8 +27,8 @@ MUTANTS = [
     Mutant(
         "append-of-an-older-term-accepted",
         "core/rpc_handlers.py",
-        "    if request.term < state.ballot.term:  # step 1",
-        "    if request.term < state.ballot.term and request.header.id == node.id:  # step 1",
+        "    if request.term < state.ballot.term:",
+        "    if request.term < state.ballot.term and request.header.id == node.id:",
         "Figure 2, AppendEntries, step 1",
     ),
     Mutant(

@@ -125,15 +125,15 @@ MUTANTS = [
     Mutant(
         "trailing-entries-counted-from-the-snapshot-that-was",
         "core/context.py",
-        "            log.snapshot = LogPosition(meta.term, meta.index)  # before the entries go\n"
-        "            self.compact()\n",
+        "            log.snapshot = LogPosition(meta.term, meta.index)\n            self.compact()\n",
         "            self.compact()\n            log.snapshot = LogPosition(meta.term, meta.index)\n",
         "1: two lines change places, and each compaction goes by the snapshot before",
     ),
     Mutant(
         "snapshot-that-is-done-at-the-end-never-told",
         "core/node.py",
-        "    elif isinstance(event, SnapshotTaken):\n        event.finish()  # it is durable, whoever notes it\n",
+        "    elif isinstance(event, SnapshotTaken):\n"
+        "        event.finish()  # The snapshot is durable even though the main thread did not record it.\n",
         "",
         "5: an event that is still in the queue at the end counts as nobody's",
     ),
@@ -154,7 +154,8 @@ MUTANTS = [
     Mutant(
         "compaction-not-finished-after-a-start",
         "core/node.py",
-        "        context.compact()  # the last run may have ended between a snapshot and that\n",
+        "        context.compact()  # The previous run may have stopped between a snapshot and its "
+        "compaction.\n",
         "",
         "8: a crash after a snapshot was durable and before the log was cut",
     ),
@@ -191,7 +192,7 @@ MUTANTS = [
     Mutant(
         "wanted-snapshot-taken-only-if-something-is-new",
         "core/snapshot/snapshotter.py",
-        "self._take_for_all(newer_than=0)  # the one that is there is of no use",
+        "self._take_for_all(newer_than=0)",
         "self._take_for_all(self._newest)",
         "6: an idle leader whose snapshot cannot be read takes no new one, so a server that returns "
         "gets nothing",

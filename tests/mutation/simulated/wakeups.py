@@ -15,7 +15,7 @@ MUTANTS = [
     Mutant(
         "mark-cleared-after-the-queue-was-read",
         "core/leader/append.py",
-        "        node.proposals.channel.clear()  # before looking: a later poke is then not lost\n",
+        "        node.proposals.channel.clear()\n",
         "",
         "docs/design/threads: the consumer clears the mark before it reads",
         also=(
@@ -26,16 +26,16 @@ MUTANTS = [
             ),
             Edit(
                 "core/leader/append.py",
-                "            return None  # the FSM pokes when it gets on\n",
-                "            node.proposals.channel.clear()\n"
-                "            return None  # the FSM pokes when it gets on\n",
+                "            return None  # the FSM thread sends a notification when it makes progress\n",
+                "            node.proposals.channel.clear()\n            return None\n",
             ),
             Edit(
                 "core/leader/append.py",
                 "        if len(node.proposals):\n"
-                "            node.proposals.channel.poke()  # RPCs that came meanwhile go first\n",
+                "            node.proposals.channel.poke()  # via the inbox, so that pending RPCs are "
+                "handled first\n",
                 "        if len(proposals) == config.max_append_entries and len(node.proposals):\n"
-                "            node.proposals.channel.poke()  # what came meanwhile has a poke of its own\n",
+                "            node.proposals.channel.poke()\n",
             ),
             # While entries are applied, the FSM's own notifications would hide the lost one.
             Edit(
@@ -72,7 +72,8 @@ MUTANTS = [
         "rest-of-the-queue-not-poked-for",
         "core/leader/append.py",
         "        if len(node.proposals):\n"
-        "            node.proposals.channel.poke()  # RPCs that came meanwhile go first\n"
+        "            node.proposals.channel.poke()  # via the inbox, so that pending RPCs are "
+        "handled first\n"
         "            self.callers.left_some = True\n",
         "",
         "hashicorp/raft D9: one batch for each wake-up, the rest waits for the next one",
@@ -100,17 +101,18 @@ MUTANTS = [
     Mutant(
         "future-awaited-without-the-second-look",
         "futures.py",
-        '        self._queue("_wakers").append(wake)  # apart from users\' callbacks, which may block\n'
+        '        self._queue("_wakers").append(wake)  # separate from the callbacks, which may block\n'
         "        if self._is_done:\n"
         "            return\n",
-        '        self._queue("_wakers").append(wake)  # apart from users\' callbacks, which may block\n',
+        '        self._queue("_wakers").append(wake)\n',
         "futures.py: publish first, look second",
         threads=True,
     ),
     Mutant(
         "waiters-without-the-second-look",
         "runtime/waiters.py",
-        "            if holds():  # it came true between the look and the append\n                return True\n",
+        "            if holds():  # it may have become true between the first check and the append\n"
+        "                return True\n",
         "",
         "waiting.py: it may come true between the look and the append",
         threads=True,
